@@ -612,3 +612,39 @@ fn timers_that_fire_together_do_not_each_keep_their_batch() {
     let peak = peak_of(|| timers(&backlog));
     assert!(peak < 2 * MIB, "{peak} bytes");
 }
+
+/// The pool stops reading long before the end, so a longer backlog takes no more.
+#[test]
+fn the_events_behind_one_slow_process_stay_within_their_limit() {
+    const WAITING: usize = 64 * MIB;
+    const EVENTS: usize = 200_000;
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let backlog = Backlog::new(Shape { records: 0, ..SMALL });
+    let events = backlog.events();
+    for _ in 0..EVENTS / 1_000 {
+        events.append("slow", Expected::Any, vec![Event::new("noted", "x"); 1_000]).unwrap();
+    }
+    let (release, is_released) = crossbeam_channel::bounded::<()>(0);
+    let manager = events.process_manager("manager", Query::all(), move |_, _| {
+        let _ = is_released.recv();
+        Ok(())
+    });
+    let peak = peak_of(|| {
+        let pool = manager.concurrent(2, |event| Ok(event.stream().to_owned())).start().unwrap();
+        let began = Instant::now();
+        let mut earlier_count = None;
+        // A pause can end again while events are set aside, so the count must stay the same too.
+        loop {
+            assert!(began.elapsed() < PATIENCE && !pool.wait_caught_up(Duration::from_millis(200)).unwrap());
+            let count = pool.progress().partitions.iter().find(|at| at.is_paused).map(|at| at.buffered);
+            if count > Some(EVENTS / 4) && count == earlier_count {
+                break;
+            }
+            earlier_count = count;
+        }
+        pool.stopper().stop();
+        drop(release);
+        pool.stop().unwrap();
+    });
+    assert!(peak < WAITING + POLL, "{peak} bytes");
+}

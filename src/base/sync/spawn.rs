@@ -16,7 +16,7 @@
 //!   and one stores dead letters.
 //! - A stream application has up to `threads` named `logstead-stream-N`. The first reads and commits, and all run
 //!   tasks.
-//! - Each name of timers that has a handle has `logstead-timers`, which fires them.
+//! - A writable store with timers has `logstead-timers`, which fires them.
 //! - Each `SubjectKeys` uses its vault on a pool of `logstead-keys` threads, because the caller can hold locks of
 //!   another store.
 //! - An archiver has `logstead-rounds`, which makes the rounds, and `logstead-prune`, which asks for the daily full

@@ -101,6 +101,10 @@ impl<C: Stoppable> ThreadGroup<C> {
         }
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.threads.is_empty()
+    }
+
     /// Starts a thread with the signal mask of the caller.
     pub(crate) fn spawn(&mut self, name: &str, work: impl FnOnce(&C) + Send + 'static) -> Result<()> {
         let context = Arc::clone(&self.context);

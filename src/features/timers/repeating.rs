@@ -42,8 +42,8 @@ impl Stored {
 }
 
 impl Timers {
-    /// Sends `record` at each multiple of `period` since 1970, for example at each full hour, **while these timers have
-    /// a handle**. Call it at each start. Runs that were missed meanwhile become one, which is sent at once.
+    /// Sends `record` at each multiple of `period` since 1970, for example at each full hour, until the store closes.
+    /// Call it at each start. Runs that were missed meanwhile become one, which is sent at once.
     ///
     /// An ordinary timer with this id waits for the next run, and the transaction that fires it sets the next one. It
     /// is also set again if it is missing, corrupt, or more than a period away. So if the clock is set back to before a

@@ -87,7 +87,6 @@ fn each_cause_in_the_guide_is_logged_once() {
         members,
         transactions,
         queries,
-        timers,
         retention,
         compaction,
         crash,
@@ -204,14 +203,6 @@ fn queries(scene: Scene) {
     scene.expect(&["no registered event type has"]);
 }
 
-fn timers(scene: Scene) {
-    let timers = scene.store.timers("later").unwrap();
-    drop(scene.store.timers("later").unwrap());
-    scene.expect(&[]);
-    drop(timers);
-    scene.expect(&["their last handle was dropped"]);
-}
-
 fn retention(scene: Scene) {
     scene.update(TopicConfig::default().retention(HOUR).hold_for(["billing"]).hold_max_bytes(1 << 20));
     scene.clock.advance(2 * HOUR);
@@ -278,9 +269,7 @@ fn a_logger_that_uses_the_store_causes_no_further_lines() {
         assert!(!store.group(group).consume(["logs"]).unwrap().poll(HANG).unwrap().is_empty());
         assert!(lines.recv_timeout(HANG).unwrap().contains(group));
     }
-    let timers = store.timers("later").unwrap();
     store.close().unwrap();
-    drop(timers);
     assert!(lines.is_empty());
 }
 

@@ -8,6 +8,7 @@
 mod days;
 mod events;
 mod loops;
+mod paid_orders;
 mod pools;
 mod process_loop;
 mod process_manager;
@@ -60,4 +61,6 @@ table! {
     the_process_manager_survives_bad_days: process_manager::start, AfterTrouble, backlog 30, not [];
     the_started_manager_survives_bad_days: process_manager::start_with_pool, AfterTrouble, backlog 30, not [];
     the_concurrent_managers_survive_bad_days: process_manager::start_concurrent, AfterTrouble, backlog 30, not [];
+    no_paid_order_expires_on_bad_days: paid_orders::start, AfterTrouble, backlog 30, not [];
+    no_concurrent_paid_order_expires_on_bad_days: paid_orders::start_concurrent, AfterTrouble, backlog 30, not [];
 }

@@ -19,6 +19,7 @@ mod stopping;
 mod timer_faults;
 mod timers;
 mod type_names;
+mod unasked_timers;
 
 use std::time::Duration;
 

@@ -55,9 +55,11 @@ fn a_further_start_writes_nothing_and_one_without_the_call_gets_one_more_run() {
     let world = World::new();
     drop(start(&world, "1"));
     world.clock.advance(HOUR / 2);
+    let world = world.killed();
     let end = || world.store.topic("d.timers").unwrap().partition(0).unwrap().try_log_end_offset().unwrap();
     drop(start(&world, "1"));
     assert_eq!(end(), 1);
+    let world = world.killed();
     let timers = world.store.timers("d").unwrap();
     (0..3).for_each(|_| pass(&world, HOUR));
     assert_eq!((world.numbers("t"), timers.status().unwrap().waiting), (vec![1], 0));

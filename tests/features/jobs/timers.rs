@@ -193,20 +193,18 @@ fn a_timer_that_is_changed_while_it_fires_is_either_fired_or_cancelled_and_its_s
 }
 
 #[test]
-fn a_thread_fires_timers_while_any_handle_exists_and_lets_the_store_close_afterwards() {
+fn a_thread_fires_timers_without_a_handle_and_does_not_keep_the_store_open() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     store.create_topic("t", TopicConfig::keep_all()).unwrap();
-    let [first, second] = [(); 2].map(|()| store.timers("d").unwrap());
     let due = SystemTime::now() + Duration::from_millis(20);
-    first.send_at("1", due, Record::to("t").value("1")).unwrap();
-    drop(first);
+    store.timers("d").unwrap().send_at("1", due, Record::to("t").value("1")).unwrap();
     let mut consumer = store.consumer().unwrap();
     consumer.assign_all(["t"]).unwrap();
     consumer.seek_to_beginning().unwrap();
     let fired_ms = consumer.poll(PATIENCE).unwrap().iter().next().unwrap().timestamp_ms();
     assert!(UNIX_EPOCH + Duration::from_millis(fired_ms as u64) >= due);
-    drop((second, consumer, store));
+    drop((consumer, store));
     until(|| Store::open(dir.path()).is_ok_and(|store| committed(&store, "t", number) == [1]));
 }
 

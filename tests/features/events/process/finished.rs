@@ -132,3 +132,26 @@ fn a_restored_event_store_has_the_position_and_the_finished_reactions_of_its_che
     shop.store.restore_topic("shop", &backup).unwrap();
     assert_eq!(calls_after_restart(shop.disk.crash(seed())), stuck);
 }
+
+#[test]
+fn a_close_also_commits_for_a_plain_pool_whose_handler_is_running() {
+    let shop = Shop::new();
+    shop.add(&["noted a", "noted b", "noted c"]);
+    let meeting = Arc::new(std::sync::Barrier::new(2));
+    let shared = Arc::clone(&meeting);
+    let group = shop.store.group("plain");
+    let pool = group.run_with(group.consume(["shop"]).unwrap(), Default::default(), move |record| {
+        if record.offset() == 2 {
+            shared.wait();
+            shared.wait();
+        }
+        Ok(())
+    });
+    meeting.wait();
+    let closed = shop.store.close();
+    meeting.wait();
+    closed.unwrap();
+    assert!(matches!(pool.unwrap().join().unwrap_err().kind(), logstead::ErrorKind::Closed));
+    let shop = Shop::on(shop.disk.crash(seed()), "/data");
+    assert_eq!(shop.store.group("plain").committed().unwrap()[0].1.offset, 2);
+}
