@@ -2,10 +2,10 @@
 
 use std::sync::PoisonError;
 
-use logstead::Store;
 use logstead::admin::Maintenance;
 use logstead::codec::Plain;
-use logstead::events::{Event, Events, Expected, Query, ViewConfig};
+use logstead::events::{Append, Event, Events, Expected, Query, ViewConfig};
+use logstead::{Store, TopicConfig};
 
 use super::{ALONE, largest_allocation_of, live_bytes, peak_of};
 
@@ -101,4 +101,36 @@ fn an_index_stays_within_its_figures_and_is_freed_with_its_last_handle() {
     assert!(derived <= ROWS * ENTRY_BYTES, "{derived} bytes");
     assert!((derived / 2..=ROWS * ENTRY_BYTES).contains(&changed), "{changed} bytes were freed");
     assert!(peak <= derived + ROWS * SORTING_BYTES, "{peak} bytes at the peak");
+}
+
+#[test]
+fn an_erasure_needs_no_memory_that_grows_with_the_events_or_the_rows() {
+    const STREAMS_IN_A_BATCH: usize = 500;
+    const SEGMENT_BYTES: u64 = 256 * 1024;
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let peak_with = |batches: usize| {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::options().maintenance(Maintenance::Manual).open(dir.path()).unwrap();
+        let small_segments = TopicConfig::default().segment_bytes(SEGMENT_BYTES);
+        let events = Events::open_with(&store, "e", small_segments.clone()).unwrap();
+        // The keys are not the names of the streams, so the erasure reads all rows.
+        let view = events.view("v", Query::all(), |event, rows| {
+            rows.put(format!("row of {}", event.stream()), event.data());
+            Ok(())
+        });
+        let view = view.unwrap();
+        store.update_topic("e.view.v", small_segments).unwrap();
+        for batch in 0..batches {
+            let streams = (0..STREAMS_IN_A_BATCH).map(|number| format!("{batch}-{number}"));
+            let append =
+                streams.fold(Append::new(), |append, stream| append.to(stream, 0, [Event::new("came", "x")]));
+            events.commit(append).unwrap();
+            view.update().unwrap();
+        }
+        // The first erasure also writes the indexes of all new segments.
+        events.erase(["0-0"]).unwrap();
+        peak_of(|| events.erase(["0-1"]).unwrap())
+    };
+    let (small, large) = (peak_with(20), peak_with(80));
+    assert!(large < small + small / 2, "{small} and {large} bytes");
 }

@@ -13,7 +13,7 @@ use logstead::testing::SimDisk;
 use logstead::{Acks, CleanupPolicy, ErrorKind, Record, Result, Store, StoreOptions, TopicConfig, header};
 
 use super::shop::{PATIENCE, files_with};
-use crate::common::{manual, sample, telling};
+use crate::common::{cases, manual, sample, telling};
 
 const DOMAIN: &str = "@example.com";
 
@@ -204,6 +204,54 @@ fn a_read_of_a_mixed_view_ends_although_each_of_its_events_meets_a_forget() -> R
     })?;
     assert_eq!(view.get("last")?.unwrap(), b"dan");
     Ok(())
+}
+
+#[test]
+fn no_thread_reads_the_row_of_a_customer_who_was_forgotten_before_and_none_misses_another() -> Result<()> {
+    let customers = cases(12, 60) as u32;
+    let disk = SimDisk::in_memory();
+    let keys = SubjectKeys::open(&vault(&disk, "/vault")?)?;
+    let shop = Shop::open(&disk, keys.clone())?;
+    shop.append("came", &["ada"])?;
+    let removed = AtomicU32::new(0);
+    let read_until_all_are_removed = || -> Result<()> {
+        let view = shop.view("by-email")?;
+        loop {
+            let removed = removed.load(Ordering::SeqCst);
+            let rows = view.rows().take(99)?;
+            let is_removed =
+                |key: &str| key.replace(DOMAIN, "").parse().is_ok_and(|number: u32| number <= removed);
+            assert!(!rows.iter().any(|(key, _)| is_removed(key)), "{rows:?} after {removed}");
+            assert_eq!((view.get(email(&removed.to_string()))?, view.get(email("ada"))?), (None, Some(1)));
+            if removed == u32::MAX {
+                return Ok(());
+            }
+        }
+    };
+    let remove_all = || -> Result<()> {
+        let view = shop.view("by-email")?;
+        for number in 1..=customers {
+            let name = number.to_string();
+            shop.append("came", &[&name])?;
+            if number % 2 == 0 {
+                view.update()?;
+            }
+            if number % 5 == 0 {
+                shop.events.erase([name.as_str()])?;
+            } else {
+                keys.forget(&name)?;
+            }
+            removed.store(number, Ordering::SeqCst);
+        }
+        Ok(())
+    };
+    std::thread::scope(|scope| {
+        let readers = [(); 2].map(|()| scope.spawn(read_until_all_are_removed));
+        let result = scope.spawn(remove_all).join();
+        removed.store(u32::MAX, Ordering::SeqCst);
+        readers.into_iter().try_for_each(|reader| reader.join().unwrap())?;
+        result.unwrap()
+    })
 }
 
 #[test]

@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use logstead::codec::Json;
+use logstead::encryption::Key;
 use logstead::events::{Aggregates, Event, Events, Query, TypedView, ViewConfig};
 use logstead::state::StateStorage;
 use logstead::testing::SimDisk;
-use logstead::{Error, Result, Store};
+use logstead::{Error, Result, Store, TopicConfig};
 
 use super::erasing::{Addresses, Moved};
 use crate::common::{Random, cases, seed};
@@ -31,7 +32,11 @@ fn name_of(customer: u64) -> String {
 
 /// Opens the view that computes `what` under `name`. Its version shows in its rows.
 fn open_view(events: &Events, what: &'static str, name: &str, version: u32) -> Result<View> {
-    let storage = if what == "by-stream" { StateStorage::database(1 << 20) } else { StateStorage::memory() };
+    let storage = if what == "by-stream" {
+        StateStorage::database(1 << 20).allow_plain_values()
+    } else {
+        StateStorage::memory()
+    };
     let config = ViewConfig::<String, String>::new(Json).version(version).storage(storage);
     events.view_with(name, Query::all(), config, move |event, rows| {
         let Moved(name) = event.decode()?;
@@ -55,6 +60,7 @@ fn files_with(disk: &SimDisk, text: &str) -> Vec<std::path::PathBuf> {
 
 #[derive(Clone, Default)]
 struct Ledger {
+    is_encrypted: bool,
     living: Vec<u64>,
     /// No number is used twice.
     last_customer: u64,
@@ -74,8 +80,10 @@ struct Run {
 
 impl Run {
     fn start(disk: SimDisk, ledger: Ledger, version: u32, random: &mut Random) -> Result<Run> {
-        let store = Store::options().disk(&disk).open("/data")?;
-        let events = Events::open(&store, "shop")?;
+        let store = Store::options().disk(&disk).keyring(Key::from_bytes([7; 32])).open("/data")?;
+        let config =
+            if ledger.is_encrypted { TopicConfig::default().encrypted() } else { TopicConfig::default() };
+        let events = Events::open_with(&store, "shop", config)?;
         let customers = events.aggregates().snapshots_with("customers", 3, Json)?;
         let ledger = Arc::new(Mutex::new(ledger));
         let mut run = Run { disk, store, events, customers, views: Vec::new(), version, ledger };
@@ -195,14 +203,25 @@ impl Run {
     }
 }
 
-#[test]
-fn views_equal_new_ones_and_no_file_has_an_erased_name() -> Result<()> {
+fn check_model(is_encrypted: bool) -> Result<()> {
     let mut random = Random(seed());
-    let (mut disk, mut ledger, mut version) = (SimDisk::new(seed()), Ledger::default(), 1);
+    let (mut disk, mut ledger, mut version) =
+        (SimDisk::new(seed()), Ledger { is_encrypted, ..Ledger::default() }, 1);
     for _ in 0..cases(4, 60) {
         let run = Run::start(disk, ledger, version, &mut random)?;
         (disk, ledger) = run.work(&mut random)?;
+        assert!(!is_encrypted || files_with(&disk, "NAME-").is_empty());
         version += u32::from(random.one_in(3));
     }
     Ok(())
+}
+
+#[test]
+fn views_equal_new_ones_and_no_file_has_an_erased_name() -> Result<()> {
+    check_model(false)
+}
+
+#[test]
+fn encrypted_views_equal_new_ones_and_no_file_has_any_name() -> Result<()> {
+    check_model(true)
 }
