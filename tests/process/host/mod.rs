@@ -3,6 +3,7 @@
 #![cfg(target_os = "linux")]
 
 mod conditions;
+mod pools;
 mod small;
 mod workload;
 
