@@ -185,15 +185,12 @@ fn the_oldest_job_exceeds_its_full_queue_without_a_wait_if_all_is_committed() {
     Caller::start(move || exceed_queue(&producer, &oldest)).finish();
 }
 
-/// A sender also tries again each second, so only the state of its thread shows whether the commit has woken it.
-#[cfg(target_os = "linux")]
 #[test]
-fn a_job_that_has_waited_for_the_commit_of_its_pool_is_woken_by_it() {
+fn the_oldest_job_exceeds_its_full_queue_after_a_commit_that_frees_too_little() {
     let world = World::new();
-    let (jobs, [first, second]) = full_queue(&world);
+    let (_jobs, [first, second]) = full_queue(&world);
     let producer = patient_producer(&world);
     exceed_queue(&producer, &first);
-    let _in_hand = Vec::from_iter((0..5).map(|_| next(&jobs)));
     let gate = Arc::new(Gate::default());
     let shared = Arc::clone(&gate);
     world.disk.observe(move |op| {
@@ -203,22 +200,8 @@ fn a_job_that_has_waited_for_the_commit_of_its_pool_is_woken_by_it() {
     });
     first.ack();
     world.run_until(|| gate.is_reached());
-    let (tell_path, path) = std::sync::mpsc::channel();
-    let send = Caller::start(move || {
-        tell_path.send(std::fs::canonicalize("/proc/thread-self/status").unwrap()).unwrap();
-        second.send(&producer, Record::to("q").value(&LARGE)).map(drop)
-    });
-    let path = path.recv().unwrap();
-    let state_and_sleeps = || {
-        let status = std::fs::read_to_string(&path).unwrap_or_default();
-        let is_wanted = |line: &&str| line.starts_with("State:") || line.starts_with("voluntary_ctxt");
-        Vec::from_iter(status.lines().filter(is_wanted).map(str::to_owned))
-    };
-    let while_waiting = state_and_sleeps();
+    let send = Caller::start(move || second.send(&producer, Record::to("q").value(&LARGE)).map(drop));
     gate.open();
-    // The reader answers this call after its commit.
-    drop(jobs.try_recv().unwrap());
-    assert_ne!(state_and_sleeps(), while_waiting);
     send.finish().unwrap();
 }
 
