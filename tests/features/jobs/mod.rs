@@ -4,6 +4,7 @@ mod batches;
 mod crashes;
 mod dead_letters;
 mod device;
+mod errors;
 mod giving_up;
 mod growth;
 mod pacing;
@@ -20,6 +21,7 @@ mod timer_faults;
 mod timers;
 mod type_names;
 mod unasked_timers;
+mod waking;
 
 use std::time::Duration;
 
