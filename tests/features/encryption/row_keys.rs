@@ -303,7 +303,12 @@ fn log_in(store: &Store, key: &str, name: &str) -> Result<Vec<String>> {
     let app = Builder::new("app");
     let by_email = app.stream::<String, String>("logins").map(|key, email| (email.clone(), key.clone()));
     by_email.to_table().named("last");
-    by_email.group_by_key().windowed_by(Tumbling::of_ms(60_000)).count().named("windows");
+    by_email
+        .group_by_key()
+        .windowed_by(Tumbling::of_ms(60_000))
+        .count()
+        .top(1, |_, count| *count)
+        .named("busiest");
     let running = app.start(store)?;
     assert!(running.wait_caught_up(PATIENCE)?);
     let rows = running.table::<String, String>("last")?.rows()?;

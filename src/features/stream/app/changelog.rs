@@ -11,7 +11,7 @@ use crate::base::failures::Work;
 use crate::features::state::{RecordKey, RowHeaders, row_key};
 use crate::features::stream::fault::StepResult;
 use crate::features::stream::graph::{StateSpec, StepKind};
-use crate::features::stream::ids::StateId;
+use crate::features::stream::ids::{StateId, TopicId};
 use crate::features::stream::state::LocalState;
 use crate::format::cipher::SUBJECT;
 use crate::format::cipher::hashed::{HashSecret, ROW, is_hashed};
@@ -21,9 +21,10 @@ use crate::{IsolationLevel, Offset, Partition, Record, RecordRef, Result, Store,
 /// reach a state only through an internal topic, or through a processor.
 pub(super) fn has_own_keys(plan: &Plan, state: StateId) -> bool {
     let topology = &plan.topology;
-    topology.upstream_in_part(topology.states[state.0].step).into_iter().any(|step| {
-        topology.steps[step.0].kind == StepKind::Custom
-            || topology.source(step).is_some_and(|topic| topology.topics[topic.0].internal)
+    let keeps_keys = |topic: TopicId| topology.topics[topic.0].keeps_row_keys;
+    let brings_new_keys = |topic: TopicId| topology.topics[topic.0].internal && !keeps_keys(topic);
+    topology.upstream(topology.states[state.0].step, keeps_keys).into_iter().any(|step| {
+        topology.steps[step.0].kind == StepKind::Custom || topology.source(step).is_some_and(brings_new_keys)
     })
 }
 
