@@ -3,6 +3,7 @@
 mod awaited;
 mod cached;
 mod changes;
+mod claims;
 mod commands;
 mod costs;
 mod deciding;
