@@ -428,6 +428,55 @@ fn a_transaction_that_began_in_damage_stays_hidden_after_a_start_and_a_repair() 
 }
 
 #[test]
+fn a_repair_aborts_a_transaction_whose_indexed_marker_was_lost_in_a_power_cut() -> Result<()> {
+    const COMMITTED_END: &str = "/data/t-0/logstead-committed";
+    let site = Site::new();
+    let store = site.options().open(DATA)?;
+    store.create_topic("t", TopicConfig::default())?;
+    let producer = store.producer()?;
+    let transaction = producer.begin()?;
+    transaction.send(Record::to("t").value("aborted"))?.wait()?;
+    store.checkpoint(BACKUP)?;
+    send(&store, Record::to("t").value("lost"))?;
+    let before_marker = site.disk.read_file(COMMITTED_END)?;
+    transaction.abort()?;
+    store.topic("t")?.partition(0)?.wait_committed(3, None)?;
+    let site = site.killed();
+    site.disk.write_file(COMMITTED_END, before_marker)?;
+    site.disk.delete_file(FIRST_SEGMENT)?;
+    let store = site.options().open(DATA)?;
+    assert_eq!(send(&store, Record::to("t").value("new"))?, 2);
+    store.close()?;
+    site.repair_from_checkpoint().accept_loss(true).execute(DATA)?;
+    assert_eq!(site.values(), ["new"]);
+    Ok(())
+}
+
+#[test]
+fn a_failed_sync_in_a_repair_loses_no_record_that_a_kill_has_left_in_the_page_cache() -> Result<()> {
+    let site = Site::new();
+    let store = site.options().open(DATA)?;
+    store.create_topic("t", TopicConfig::default().durability(Durability::PageCache).segment_bytes(1_000))?;
+    append_numbered(&store, 0..3);
+    store.checkpoint(BACKUP)?;
+    append_numbered(&store, 3..40);
+    let mut failures = 0;
+    for nth in 1..=12 {
+        let site = site.killed();
+        site.disk.rot(FIRST_SEGMENT, 70, 1)?;
+        site.disk.fail_nth(FaultOp::SyncData, nth, FaultKind::Io, false);
+        let error = site.repair_from_checkpoint().execute(DATA).err();
+        failures += u32::from(error.is_some_and(|error| error.to_string().contains(".log:")));
+        site.disk.clear_faults();
+        let report = site.repair_from_checkpoint().execute(DATA)?;
+        assert!(report.is_complete(), "{nth}: {report:?}");
+        assert_eq!(site.with(after_power_cut(&site.disk)).values(), numbered(0..40), "{nth}");
+    }
+    assert!(failures > 1);
+    Ok(())
+}
+
+#[test]
 fn a_clean_close_vouches_for_no_index_that_a_failed_read_has_left_unsynced() -> Result<()> {
     let site = Site::new();
     let mut store = site.options().open(DATA)?;
