@@ -68,42 +68,54 @@ pub(super) mod stream {
 }
 
 pub(super) mod deadlines {
-    include_guide::program!("docs/timers.md", "fn update_deadlines");
+    include_guide::program!("docs/events.md", "fn expiry");
+
+    use logstead::events::Event;
 
     use crate::guides::days::HOUR;
-    use crate::guides::site::{Outcome, Program, Site, Started};
+    use crate::guides::site::{Outcome, Program, Site, Started, piece_of};
 
-    /// Each second order is paid at once, and the program reads the events an hour late.
-    struct Shop(Events, Timers);
+    const TIME_TO_PAY_MS: i64 = 15 * 60_000;
+
+    /// Each second order is paid at once.
+    struct Shop(Events, ProcessManager);
 
     fn is_paid(piece: &u32) -> bool {
         piece % 2 == 1
     }
 
     pub(in crate::guides) fn start(site: &Site) -> Started {
-        site.store.open_topic("cancellations", TopicConfig::keep_all())?;
-        Ok(Box::new(Shop(Events::open(&site.store, "shop")?, site.store.timers("deadlines")?)))
+        let events = Events::open(&site.store, "shop")?;
+        let manager = expiry(&events)?;
+        Ok(Box::new(Shop(events, manager)))
     }
 
     impl Program for Shop {
         fn submit(&mut self, site: &Site, pieces: &[u32]) -> Outcome {
-            super::append_orders(&self.0, site, "placed", pieces)?;
-            for piece in pieces.iter().copied().filter(is_paid) {
-                self.0.append(format!("order-{piece}"), 1, [Event::new("paid", "")])?;
+            for piece in pieces {
+                let pay_by_ms = self.0.now_ms() + TIME_TO_PAY_MS;
+                let mut changes = vec![Change::Placed { goods: site.work.text(*piece), pay_by_ms }];
+                if is_paid(piece) {
+                    changes.push(Change::Paid);
+                }
+                self.0.append(format!("order-{piece}"), 0, changes.iter().map(Event::encode))?;
             }
             Ok(())
         }
 
         fn step(&mut self, site: &Site) -> Outcome {
+            self.1.catch_up()?;
             site.work.clock.advance(HOUR);
-            update_deadlines(&self.0, &self.1)?;
-            Ok(self.1.fire_due().map(drop)?)
+            Ok(self.1.catch_up().map(drop)?)
         }
 
-        /// A paid order needs nothing, so it counts twice if it is cancelled.
+        /// A paid order needs nothing, so it counts twice if it expires.
         fn done(&self, site: &Site) -> Outcome<Vec<u32>> {
-            let mut done = site.pieces_in("cancellations")?;
-            done.extend(site.work.state().submitted.iter().copied().filter(is_paid));
+            let submitted = site.work.state().submitted.clone();
+            let mut done = Vec::from_iter(submitted.iter().copied().filter(is_paid));
+            for expired in self.0.read(&Query::kinds(["Expired"]), ..)? {
+                done.push(piece_of(expired?.stream()));
+            }
             Ok(done)
         }
     }

@@ -461,7 +461,7 @@ fn a_failed_sync_in_a_repair_loses_no_record_that_a_kill_has_left_in_the_page_ca
     store.checkpoint(BACKUP)?;
     append_numbered(&store, 3..40);
     let mut failures = 0;
-    for nth in 1..=12 {
+    for nth in 1..=20 {
         let site = site.killed();
         site.disk.rot(FIRST_SEGMENT, 70, 1)?;
         site.disk.fail_nth(FaultOp::SyncData, nth, FaultKind::Io, false);

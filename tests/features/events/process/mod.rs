@@ -5,11 +5,14 @@ mod concurrent_faults;
 mod costs;
 mod failures;
 mod finished;
+mod from_state;
 mod log_lines;
 mod order;
 mod refusals;
+mod rules_model;
 mod stored;
 mod usual;
+mod whole_commands;
 
 use std::time::Duration;
 

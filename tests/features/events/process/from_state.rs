@@ -1,0 +1,264 @@
+//! Deadlines that follow from the state of an aggregate.
+
+use std::time::Duration;
+
+use logstead::encryption::{Key, SubjectKeys};
+use logstead::events::{Append, Event, EventType, Events, ProcessManager, Query, TypedAggregate};
+use logstead::testing::SimDisk;
+use logstead::{Error, ErrorKind, Result, Store, TopicConfig};
+use serde::{Deserialize, Serialize};
+
+use super::{DEADLINES, MINUTE, NAME, OF_EVENTS, RUNNERS, START_MS, Shop, assert_says, settle, wait_for};
+use crate::common::options;
+use crate::waiting::until;
+
+const MINUTE_MS: i64 = 60_000;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Change {
+    Set(i64),
+    /// Rings so often, once in a minute.
+    Repeat(u32),
+    Cancelled,
+    Rang,
+    Named(String),
+}
+
+impl EventType for Change {}
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Alarm {
+    pub(super) due_ms: Option<i64>,
+    pub(super) name: Option<String>,
+    repetitions: u32,
+    rings: u32,
+}
+
+impl TypedAggregate for Alarm {
+    type Event = Change;
+
+    fn apply(&mut self, change: &Change) {
+        match change {
+            Change::Set(due_ms) => self.due_ms = Some(*due_ms),
+            Change::Repeat(count) => self.repetitions = *count,
+            Change::Cancelled => self.due_ms = None,
+            Change::Named(name) => self.name = Some(name.clone()),
+            Change::Rang => {
+                self.rings += 1;
+                let rings_again = self.rings < self.repetitions;
+                self.due_ms = if rings_again { self.due_ms.map(|due_ms| due_ms + MINUTE_MS) } else { None };
+            }
+        }
+    }
+}
+
+pub(super) fn alarms(events: &Events) -> Result<ProcessManager> {
+    let next = |alarm: &Alarm| Some((alarm.due_ms?, Change::Rang));
+    events.aggregates().deadlines(NAME, Query::stream_prefix("alarm-"), next)
+}
+
+fn minute(number: i64) -> i64 {
+    START_MS.cast_signed() + number * MINUTE_MS
+}
+
+impl Shop {
+    fn alarms(&self) -> ProcessManager {
+        alarms(&self.events).unwrap()
+    }
+
+    fn change<const N: usize>(&self, stream: &str, changes: [Change; N]) {
+        let mut changes = Some(changes);
+        let decide = |_: &Alarm| Ok::<_, Error>(changes.take().unwrap());
+        self.events.aggregates().execute(stream, decide).unwrap();
+    }
+
+    fn rings(&self, stream: &str) -> u32 {
+        self.events.aggregates::<Alarm>().load(stream).unwrap().rings
+    }
+
+    fn waiting_timers(&self) -> usize {
+        self.store.timers(DEADLINES).unwrap().status().unwrap().waiting
+    }
+
+    fn files_with(&self, text: &str) -> Vec<std::path::PathBuf> {
+        let has_text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains(text);
+        self.disk.files().into_iter().filter(|file| self.disk.read_file(file).is_ok_and(has_text)).collect()
+    }
+}
+
+#[test]
+fn a_deadline_comes_once_at_its_last_time_and_never_after_a_cancellation() {
+    const STREAMS: [&str; 4] = ["alarm-kept", "alarm-later", "alarm-earlier", "alarm-cancelled"];
+    for run in RUNNERS {
+        let shop = Shop::new();
+        for stream in STREAMS {
+            shop.change(stream, [Change::Set(minute(2))]);
+        }
+        run(shop.alarms());
+        shop.change("alarm-later", [Change::Set(minute(3))]);
+        shop.change("alarm-earlier", [Change::Set(minute(1))]);
+        shop.change("alarm-cancelled", [Change::Cancelled]);
+        for expected in [[0, 0, 0, 0], [0, 0, 1, 0], [1, 0, 1, 0], [1, 1, 1, 0], [1, 1, 1, 0]] {
+            run(shop.alarms());
+            assert_eq!(STREAMS.map(|stream| shop.rings(stream)), expected);
+            shop.clock.advance(MINUTE);
+        }
+        assert_eq!(shop.waiting_timers(), 0);
+    }
+}
+
+#[test]
+fn a_timer_that_has_fired_appends_nothing_if_the_deadline_has_moved_since() {
+    let shop = Shop::new();
+    shop.change("alarm-1", [Change::Set(minute(1))]);
+    settle(shop.alarms());
+    shop.clock.advance(MINUTE);
+    shop.fire_deadlines();
+    shop.change("alarm-1", [Change::Set(minute(2))]);
+    settle(shop.alarms());
+    assert_eq!(shop.rings("alarm-1"), 0);
+    shop.clock.advance(MINUTE);
+    settle(shop.alarms());
+    assert_eq!(shop.rings("alarm-1"), 1);
+}
+
+#[test]
+fn all_deadlines_that_were_missed_come_at_the_next_start() {
+    let shop = Shop::new();
+    shop.change("alarm-1", [Change::Repeat(9), Change::Set(minute(1))]);
+    settle(shop.alarms());
+    shop.change("alarm-unseen", [Change::Set(minute(1))]);
+    let shop = Shop::on(shop.disk.crash(1), "/data");
+    shop.clock.advance(3 * MINUTE);
+    let pool = shop.alarms().start().unwrap();
+    until(|| shop.rings("alarm-1") == 3 && shop.rings("alarm-unseen") == 1);
+    wait_for(&pool);
+    pool.stop().unwrap();
+    shop.events.set_subscription_position(NAME, None).unwrap();
+    settle(shop.alarms());
+    assert_eq!([shop.rings("alarm-1"), shop.rings("alarm-unseen")], [3, 1]);
+}
+
+#[test]
+fn a_deadline_that_moves_later_writes_no_timer() {
+    let shop = Shop::new();
+    for number in 1..20 {
+        shop.change("alarm-1", [Change::Set(minute(number))]);
+        settle(shop.alarms());
+    }
+    let timers = shop.store.topic(&format!("{DEADLINES}.timers")).unwrap();
+    assert_eq!(timers.partition(0).unwrap().try_log_end_offset().unwrap(), 1);
+}
+
+#[test]
+fn an_erasure_removes_the_timers_of_its_stream_and_a_new_stream_of_that_name_gets_its_own() {
+    for is_tagged in [false, true] {
+        let shop = Shop::new();
+        for stream in ["alarm-ada", "alarm-bob"] {
+            let events =
+                [Change::Repeat(9), Change::Set(minute(1))].map(|change| Event::encode(&change).tag(stream));
+            shop.events.append(stream, 0, events).unwrap();
+        }
+        settle(shop.alarms());
+        shop.clock.advance(MINUTE);
+        settle(shop.alarms());
+        // The erasure finds the topics of a manager that this run has not made.
+        let shop = Shop::on(shop.disk.kill(), "/data");
+        shop.clock.advance(MINUTE);
+        if is_tagged {
+            shop.events.append("alarm-ada", 3, [Event::encode(&Change::Rang).tag("other")]).unwrap();
+            shop.events.erase_tagged(["other"]).unwrap();
+            assert_eq!(shop.waiting_timers(), 2, "a stream that still has events has lost its timer");
+        }
+        shop.events.erase(["alarm-ada"]).unwrap();
+        assert_eq!(shop.files_with("alarm-ada"), [""; 0].map(std::path::PathBuf::from));
+        assert_eq!(shop.waiting_timers(), 1);
+
+        shop.change("alarm-ada", [Change::Set(minute(5))]);
+        settle(shop.alarms());
+        shop.clock.advance(4 * MINUTE);
+        settle(shop.alarms());
+        assert_eq!([shop.rings("alarm-ada"), shop.rings("alarm-bob")], [1, 5]);
+    }
+}
+
+#[test]
+fn a_stream_without_events_has_no_deadline() {
+    let shop = Shop::new();
+    let always = |alarm: &Alarm| Some((minute(1 + i64::from(alarm.rings)), Change::Rang));
+    let manager = || shop.events.aggregates().deadlines(NAME, Query::all(), always).unwrap();
+    shop.events.commit(Append::new().without_stream([Event::encode(&Change::Cancelled)])).unwrap();
+    shop.change("alarm-1", [Change::Cancelled]);
+    settle(manager());
+    shop.clock.advance(MINUTE);
+    shop.store
+        .timers(DEADLINES)
+        .unwrap()
+        .send_at("alarm-2", 0, logstead::Record::to(DEADLINES).key("alarm-2"))
+        .unwrap();
+    settle(manager());
+    assert_eq!([shop.rings("alarm-1"), shop.rings("alarm-2")], [1, 0]);
+    assert_eq!(shop.waiting_timers(), 1);
+}
+
+#[test]
+fn an_encrypted_store_hides_the_time_and_a_forgotten_stream_gets_no_new_key() {
+    let disk = SimDisk::new(1);
+    let vault = Store::options().disk(&disk).keyring(Key::from_bytes([7; 32])).open("/vault").unwrap();
+    let keys = SubjectKeys::open_by(&vault, |_, key| key.unwrap_or_default().to_owned()).unwrap();
+    let shop = Shop::with(disk, "/data", options().keyring(keys.clone()), TopicConfig::default().encrypted());
+    let due_ms = minute(1) + 4_711;
+    for stream in ["alarm-gone", "alarm-back", "alarm-kept"] {
+        shop.change(stream, [Change::Set(due_ms)]);
+    }
+    settle(shop.alarms());
+    assert!(shop.files_with(&due_ms.to_string()).is_empty());
+    keys.forget("alarm-gone").unwrap();
+    keys.forget("alarm-back").unwrap();
+    shop.change("alarm-back", [Change::Set(minute(2))]);
+    settle(shop.alarms());
+    shop.clock.advance(2 * MINUTE);
+    settle(shop.alarms());
+    assert_eq!(["alarm-gone", "alarm-back", "alarm-kept"].map(|stream| shop.rings(stream)), [0, 1, 1]);
+    assert!(!keys.forget("alarm-gone").unwrap(), "it has got a new key");
+}
+
+#[test]
+fn a_deadline_that_its_event_does_not_end_is_listed_and_holds_up_no_other_stream() {
+    let shop = Shop::new();
+    let next = |alarm: &Alarm| {
+        let event = alarm.name.clone().map_or(Change::Rang, Change::Named);
+        Some((alarm.due_ms?, event))
+    };
+    shop.change("alarm-endless", [Change::Named("x".into()), Change::Set(minute(0))]);
+    shop.change("alarm-1", [Change::Set(minute(0))]);
+    let pool = shop.events.aggregates().deadlines(NAME, Query::all(), next).unwrap().start().unwrap();
+    until(|| shop.rings("alarm-1") == 1 && shop.failure_at(OF_EVENTS).contains("alarm-endless"));
+    assert_eq!(shop.events.version("alarm-endless").unwrap(), 2);
+    shop.change("alarm-endless", [Change::Cancelled]);
+    shop.retry_until(|| shop.failing().is_empty());
+    pool.stop().unwrap();
+}
+
+#[test]
+fn one_name_cannot_serve_both_kinds_of_deadlines() {
+    let shop = Shop::new();
+    assert_says(shop.alarms().on_deadline(|_, _| Ok(())), "has a function for deadlines already");
+    let ordinary = shop.events.process_manager(NAME, Query::all(), |_, _| Ok(()));
+    assert_says(ordinary.on_deadline(|_, _| Ok(())), DEADLINES);
+
+    let shop = Shop::new();
+    drop(shop.manager());
+    assert!(matches!(alarms(&shop.events).unwrap_err().kind(), ErrorKind::TopicDiffers { .. }));
+}
+
+#[test]
+fn concurrent_sets_only_the_number_of_threads() {
+    let shop = Shop::new();
+    shop.change("alarm-1", [Change::Set(minute(1))]);
+    let manager = || shop.alarms().concurrent(2, |_| Err("this is not called".into()));
+    settle(manager());
+    shop.clock.advance(Duration::from_secs(60));
+    settle(manager());
+    assert_eq!(shop.rings("alarm-1"), 1);
+}
