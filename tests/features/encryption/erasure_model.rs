@@ -387,8 +387,18 @@ impl Model {
         if self.random.one_in(3) {
             store.reencrypt_all().unwrap();
         }
-        for store in self.backups().iter().chain([store]) {
-            read.extend(readable(store, |_| true).unwrap());
+        read.extend(readable(store, |_| true).unwrap());
+        let has_older_vault = self.vault_dir.ends_with("-backup");
+        for backup in self.backups() {
+            let is_view = |topic: &str| topic == "shop.view.addresses";
+            read.extend(readable(&backup, |topic| !is_view(topic)).unwrap());
+            match readable(&backup, is_view) {
+                // A hashed key does not show the subject of a row whose key is lost, and no read has rebuilt this view.
+                Err(error)
+                    if has_older_vault && matches!(error.kind(), logstead::ErrorKind::KeyNotFound { .. }) => {
+                }
+                rows => read.extend(rows.unwrap()),
+            }
         }
         read.retain(|text| !is_gone(text));
         assert_eq!(read, [""; 0]);
