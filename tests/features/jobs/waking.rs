@@ -154,7 +154,7 @@ fn a_commit_that_can_never_succeed_ends_the_pool() {
 
 // ───────── full queues
 
-const LARGE: [u8; 33_000] = [0; 33_000];
+static LARGE: [u8; 33_000] = [0; 33_000];
 
 /// Fills the queue `q` with three jobs, and takes the first two.
 fn full_queue(world: &World) -> (Jobs, [Job; 2]) {
