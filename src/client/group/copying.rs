@@ -10,7 +10,7 @@ use crate::base::types::Offset;
 
 /// The offsets of one group in one topic, by partition.
 pub(crate) struct GroupInTopic {
-    group: Arc<str>,
+    pub(crate) group: Arc<str>,
     offsets: Vec<(i32, OffsetValue)>,
 }
 

@@ -183,6 +183,20 @@ fn an_erasure_removes_the_timers_of_its_stream_and_a_new_stream_of_that_name_get
 }
 
 #[test]
+fn a_deadline_comes_after_its_events_were_restored_without_the_timers() {
+    let earlier = Shop::new();
+    earlier.change("alarm-1", [Change::Set(minute(1))]);
+    settle(earlier.alarms());
+    let mut shop = Shop::on(earlier.disk.clone(), "/restored");
+    shop.store.delete_topic("shop").unwrap();
+    shop.store.restore_topic("shop", &earlier.store).unwrap();
+    shop.events = Events::open(&shop.store, "shop").unwrap();
+    shop.clock.advance(MINUTE);
+    settle(shop.alarms());
+    assert_eq!(shop.rings("alarm-1"), 1);
+}
+
+#[test]
 fn a_stream_without_events_has_no_deadline() {
     let shop = Shop::new();
     let always = |alarm: &Alarm| Some((minute(1 + i64::from(alarm.rings)), Change::Rang));
@@ -224,6 +238,23 @@ fn an_encrypted_store_hides_the_time_and_a_forgotten_stream_gets_no_new_key() {
 }
 
 #[test]
+fn a_stream_that_is_forgotten_while_the_manager_decides_gets_no_timer() {
+    let disk = SimDisk::new(1);
+    let vault = Store::options().disk(&disk).keyring(Key::from_bytes([7; 32])).open("/vault").unwrap();
+    let keys = SubjectKeys::open_by(&vault, |_, key| key.unwrap_or_default().to_owned()).unwrap();
+    let shop = Shop::with(disk, "/data", options().keyring(keys.clone()), TopicConfig::default().encrypted());
+    shop.change("alarm-1", [Change::Set(minute(1))]);
+    let forgetting_keys = keys.clone();
+    let next = move |alarm: &Alarm| {
+        forgetting_keys.forget("alarm-1").unwrap();
+        Some((alarm.due_ms?, Change::Rang))
+    };
+    settle(shop.events.aggregates().deadlines(NAME, Query::all(), next).unwrap());
+    assert_eq!(shop.waiting_timers(), 0);
+    assert!(!keys.contains("alarm-1").unwrap());
+}
+
+#[test]
 fn a_deadline_that_its_event_does_not_end_is_listed_and_holds_up_no_other_stream() {
     let shop = Shop::new();
     let next = |alarm: &Alarm| {
@@ -238,6 +269,22 @@ fn a_deadline_that_its_event_does_not_end_is_listed_and_holds_up_no_other_stream
     shop.change("alarm-endless", [Change::Cancelled]);
     shop.retry_until(|| shop.failing().is_empty());
     pool.stop().unwrap();
+}
+
+#[test]
+fn equal_deadlines_all_come_and_events_that_alternate_for_ever_are_refused() {
+    let shop = Shop::new();
+    shop.change("alarm-1", [Change::Cancelled]);
+    let twice = |alarm: &Alarm| (alarm.rings < 2).then_some((minute(0), Change::Rang));
+    settle(shop.events.aggregates().deadlines(NAME, Query::all(), twice).unwrap());
+    assert_eq!(shop.rings("alarm-1"), 2);
+
+    let alternate = |alarm: &Alarm| {
+        let event = if alarm.due_ms.is_some() { Change::Cancelled } else { Change::Set(0) };
+        Some((minute(0), event))
+    };
+    let endless = shop.events.aggregates().deadlines("endless", Query::all(), alternate).unwrap();
+    assert_says(endless.catch_up(), "for ever");
 }
 
 #[test]
