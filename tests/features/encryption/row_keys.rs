@@ -356,7 +356,7 @@ fn a_row_whose_last_record_has_a_lost_key_does_not_get_its_earlier_value() -> Re
 }
 
 /// Leaves the view `by-email` as 0.1 has stored it. It has a row of `eve`, who has no events any more.
-fn store_plain_rows(disk: &SimDisk, keys: &SubjectKeys) -> Result<()> {
+fn store_plain_rows(disk: &SimDisk, vault: &Store, keys: &SubjectKeys) -> Result<()> {
     const TOPIC: &str = "shop.view.by-email";
     let shop = Shop::open(disk, keys.clone())?;
     shop.append("came", &["ada", "bob"])?;
@@ -369,15 +369,32 @@ fn store_plain_rows(disk: &SimDisk, keys: &SubjectKeys) -> Result<()> {
     let (deleted, version) = (email("cyd"), [header("version", "1")]);
     let position = Record::to(TOPIC).key(b"\xffposition").value("2 ").headers(&version);
     view.append([Record::to(TOPIC).key(&deleted), position], None, Acks::All)?;
-    keys.forget(email("dan"))?;
+    let of_dan = keys.key_for(TOPIC, Some(email("dan").as_bytes())).unwrap();
+    let deletion_key = [b"f".as_slice(), &of_dan.id().to_bytes()].concat();
+    let deletion = Record::to("subject-keys").key(&deletion_key).value("forgotten");
+    vault.topic("subject-keys")?.partition(0)?.append([deletion], None, Acks::All)?;
+    assert!(!keys.contains(email("dan"))?);
     shop.store.close()
+}
+
+#[test]
+fn a_view_of_0_1_loses_a_subject_that_is_forgotten_before_its_first_open() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let vault = vault(&SimDisk::new(2), "/vault")?;
+    let keys = SubjectKeys::open(&vault)?;
+    store_plain_rows(&disk, &vault, &keys)?;
+    keys.forget("ada")?;
+    let shop = Shop::open(&disk, keys)?;
+    assert_eq!(names(&shop.view("by-email")?)?, ["bob"]);
+    Ok(())
 }
 
 #[test]
 fn a_view_of_0_1_keeps_its_rows_and_hides_their_keys_also_if_that_is_interrupted() -> Result<()> {
     let disk = SimDisk::new(1);
-    let keys = SubjectKeys::open(&vault(&SimDisk::new(2), "/vault")?)?;
-    store_plain_rows(&disk, &keys)?;
+    let vault = vault(&SimDisk::new(2), "/vault")?;
+    let keys = SubjectKeys::open(&vault)?;
+    store_plain_rows(&disk, &vault, &keys)?;
     let reader = Shop::of(options(&disk).keyring(keys.clone()).open_read_only("/data")?)?;
     assert_eq!(names(&reader.view("by-email")?)?, ["ada", "bob", "eve"]);
     let check = |disk: &SimDisk| -> Result<Shop> {
@@ -404,8 +421,9 @@ fn a_view_of_0_1_keeps_its_rows_and_hides_their_keys_also_if_that_is_interrupted
 #[test]
 fn a_view_of_0_1_goes_on_with_plain_keys_on_a_full_disk_and_says_so() -> Result<()> {
     let disk = SimDisk::new(1);
-    let keys = SubjectKeys::open(&vault(&SimDisk::new(2), "/vault")?)?;
-    store_plain_rows(&disk, &keys)?;
+    let vault = vault(&SimDisk::new(2), "/vault")?;
+    let keys = SubjectKeys::open(&vault)?;
+    store_plain_rows(&disk, &vault, &keys)?;
     let shop = Shop::open(&disk, keys)?;
     disk.set_capacity(Some(0));
     let view = shop.view("by-email")?;

@@ -467,3 +467,25 @@ fn the_rows_of_a_view_cannot_be_erased_by_hand_and_a_name_makes_no_view() -> Res
     assert_eq!(store.erase_records("hotel.view.own", |_| true)?, 1);
     Ok(())
 }
+
+#[test]
+fn an_erasure_removes_the_quarantine_file_of_a_closed_view_that_a_power_cut_has_emptied() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let store = Store::options().disk(&disk).open("/s")?;
+    let events = Events::open(&store, "shop")?;
+    let view = events.view("rows", Query::all(), |event, rows| {
+        rows.put(event.stream(), event.data());
+        Ok(())
+    })?;
+    events.append("bob", 0, [Event::new("put", "b")])?;
+    view.update()?;
+    events.append("ada", 0, [Event::new("put", "SECRET".repeat(300))])?;
+    view.update()?;
+    for seed in 0..30 {
+        let disk = disk.crash(seed);
+        let store = Store::options().disk(&disk).open("/s")?;
+        Events::open(&store, "shop")?.erase(["ada"])?;
+        assert!(!has_traces(&disk), "seed {seed}");
+    }
+    Ok(())
+}

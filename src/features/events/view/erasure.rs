@@ -124,7 +124,13 @@ impl Events {
         let partition = topic.raw_partition(0)?;
         commit_written(&partition)?;
         let position = match partition.last_of(POSITION) {
-            Ok(None) if definition.is_none() => return Ok(None),
+            Ok(None) if definition.is_none() => {
+                // After a power cut, all records of a view can be in a quarantine file.
+                if partition.try_log_end_offset()? == partition.try_log_start_offset()? {
+                    partition.erase(CALL, &[])?;
+                }
+                return Ok(None);
+            }
             Ok(stored) => match shared.position_after(&partition, stored.as_ref()) {
                 Ok(position) => Some(position),
                 Err(_) if stored.is_some_and(|stored| stored.record().is_erased()) => None,

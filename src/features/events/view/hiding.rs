@@ -20,8 +20,9 @@ impl Events {
     /// If the rows cannot be copied, for example on a full disk, they stay in use and `Stats::failures` says so.
     pub(super) fn hide_keys(&self, view: &Partition, shared: &SharedView) -> Result<()> {
         let cutting = shared.begin_cut();
-        // Nothing says from which subjects these rows were computed.
-        shared.note_mixed(self.key_deletions()?);
+        // Nothing says from which subjects these rows were computed. They are older than all counted deletions, and a
+        // subject can have been forgotten before this open.
+        shared.note_mixed(self.key_deletions()?.map(|_| 0));
         let plain = shared.position(view)?;
         let plain = Position { mixed_at: shared.mixed_at(), ..plain };
         let hashed = RowLookup { base: view.try_log_end_offset()?, secret: Some(HashSecret::random()?) };
