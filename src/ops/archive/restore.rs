@@ -24,6 +24,7 @@ use super::state::{Extent, Files, ObjectKind, ObjectName, Partition, PartitionId
 use crate::base::config::TopicConfig;
 use crate::base::error::{Error, ErrorKind, Result, as_hint};
 use crate::base::sync::{Mutex, in_parallel};
+use crate::client::group::OFFSETS_TOPIC;
 use crate::client::txn::STATE_TOPIC;
 use crate::disk::{File, Open, is_device_name, write_new};
 use crate::format::segment::{Scan, ScanStep, name};
@@ -136,7 +137,7 @@ impl Restore {
     }
 
     /// Restores only this topic. Call it again to add further topics. Each transaction has the same outcome as in a
-    /// restore of the whole store. The positions of groups are left out. An encrypted topic comes with the topic
+    /// restore of the whole store. The positions of groups come with it. An encrypted topic comes with the topic
     /// `passphrase-key`, if the store has it.
     ///
     /// ```
@@ -418,11 +419,12 @@ impl Archive {
         let is_chosen = |name: &str| what.topics.iter().any(|chosen| chosen == name);
         let needs_key =
             catalog.topics.iter().any(|(name, entry)| entry.config.encrypted && is_chosen(name.as_str()));
-        // No selection means all topics. Otherwise add the states of transactions, and the passphrase key if a chosen
-        // topic is encrypted.
+        // No selection means all topics. Otherwise add the states of transactions, the positions of groups, and the
+        // passphrase key if a chosen topic is encrypted. Positions in another topic are dropped when it is created.
         let is_wanted = |name: &str| {
             what.topics.is_empty()
                 || name == STATE_TOPIC
+                || name == OFFSETS_TOPIC
                 || (needs_key && name == TopicConfig::PASSPHRASE_TOPIC)
                 || is_chosen(name)
         };

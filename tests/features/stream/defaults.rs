@@ -324,6 +324,13 @@ enum Key {
         kind: Kind,
     },
     Levels(BTreeMap<Level, u8>),
+    Places(HashMap<String, Place>),
+}
+
+#[derive(Serialize, Deserialize)]
+struct Place {
+    zone: u8,
+    host: u8,
 }
 
 impl Json for Key {}
@@ -333,10 +340,11 @@ fn equal_keys_with_a_hidden_hash_map_have_one_row() {
     fn labels() -> HashMap<String, String> {
         ["host", "a b", "a", "\",:{"].map(|name| (name.to_owned(), "]\\".to_owned())).into()
     }
-    let keys: [fn() -> Key; 3] = [
+    let keys: [fn() -> Key; 4] = [
         || Key::Tagged(labels()),
         || Key::Flat { zone: "z".to_owned(), labels: labels() },
         || Key::FlatEnum { kind: Kind::Counter { labels: labels() } },
+        || Key::Places(["host", "zone"].map(|name| (name.to_owned(), Place { zone: 1, host: 2 })).into()),
     ];
     for key in keys {
         let app = Builder::new("app");

@@ -108,6 +108,19 @@ fn a_record_from_the_future_closes_no_window_of_a_backlog_even_if_it_fills_a_pol
 }
 
 #[test]
+fn polls_full_of_future_records_close_no_window_of_a_backlog_whose_last_record_is_from_the_future_too() {
+    let (store, _clock) = store_at(NOW, 1);
+    let large = "x".repeat(300_000);
+    send(&store, "in", &[("a", "", NOW - YEAR)]);
+    for _ in 0..12 {
+        send(&store, "in", &[("a", large.as_str(), NOW + YEAR)]);
+    }
+    send(&store, "in", &[("a", "", NOW - YEAR), ("a", "", NOW + YEAR)]);
+    assert_eq!(run(minutes(), &store, AppConfig::default()).dropped().late, 0);
+    assert_eq!(out(&store), ["2"]);
+}
+
+#[test]
 fn a_last_record_from_the_future_closes_the_windows_up_to_the_clock_unless_there_is_no_bound() {
     let unbounded = AppConfig::default().max_future(Duration::MAX);
     let limited = AppConfig::default().max_future(Duration::from_millis(2 * YEAR.unsigned_abs()));

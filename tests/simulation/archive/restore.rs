@@ -159,6 +159,20 @@ fn the_archive_continues_after_a_restored_topic_is_taken_back_into_the_store() {
 }
 
 #[test]
+fn a_topic_that_is_restored_alone_brings_the_positions_of_its_groups_back() {
+    let site = three_rounds();
+    let (store, archiver) = site.archived(on_request());
+    store.group("g").commit_offsets([("t", 0, 20)]).unwrap();
+    let round = archiver.wait().unwrap();
+    store.delete_topic("t").unwrap();
+    let only_t = Restore::round(round.number).topic("t").options(site.options());
+    site.archive().restore("/new", only_t).unwrap();
+    store.restore_topic("t", &site.options().open_read_only("/new").unwrap()).unwrap();
+    let committed = store.group("g").committed().unwrap();
+    assert_eq!(Vec::from_iter(committed.iter().map(|(_, position)| position.offset)), [20]);
+}
+
+#[test]
 fn a_restore_that_accepts_a_loss_has_all_records_that_it_does_not_list() {
     let (site, mut random) = (Site::new(), Random(seed()));
     let (store, archiver) = site.archived(on_request());
