@@ -8,7 +8,7 @@ const CORE_TYPES: &str = "Store Topic Partition Producer Transaction Writer Cons
                           View Subscription Timers";
 
 /// The calls of these types that are no steps, with the reason.
-const NO_STEPS: [(&str, &str); 8] = [
+const NO_STEPS: [(&str, &str); 9] = [
     (
         "The model uses the form of `StoreOptions`, with its disk.",
         "Store::in_memory Store::open Store::open_read_only Store::options Store::verify",
@@ -31,6 +31,7 @@ const NO_STEPS: [(&str, &str); 8] = [
         "The reference has neither types of events nor states of queries.",
         "Aggregates::command_over Aggregates::snapshots_with Aggregates::snapshot_version Events::snapshots Events::view_with Events::with_type",
     ),
+    ("They have a model with threads, `rules_model`.", "Aggregates::deadlines Events::claimed_by"),
     ("It only reads the clock.", "Events::now_ms"),
     ("The reference has no timers that repeat.", "Timers::repeat"),
 ];

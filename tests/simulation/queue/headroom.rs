@@ -32,7 +32,7 @@ pub(super) fn fill(site: &Site, topic: &str, bytes: usize) -> (u64, Error) {
 fn a_store_leaves_a_sixth_of_what_it_could_have_or_what_the_program_has_set() {
     let cases = [
         (3 * MIB, None, 350_000..480_000),
-        (124_000, None, 10_000..30_000),
+        (122_000, None, 10_000..30_000),
         (3 * MIB, Some(MIB), MIB - 50_000..MIB + 50_000),
         (3 * MIB, Some(0), 0..20_000),
     ];
