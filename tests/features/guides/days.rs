@@ -103,8 +103,7 @@ pub(super) fn live(row: &Row<'_>, day: Day) {
             let mut life = Life::begin(row, Site::new(), 0).through(day);
             life.finish_work();
             life.check(day);
-            life.program.stop().unwrap();
-            life.site.store.close().unwrap();
+            life.program.end_day(life.site).unwrap();
         },
     );
 }
@@ -303,7 +302,7 @@ impl<'r> Life<'r> {
     }
 
     fn restart_after(self, dir: &str, time_off: Duration, while_off: impl FnOnce()) -> Self {
-        let Site { disk, store, work } = self.site;
+        let Site { disk, store, work, .. } = self.site;
         self.program.stop().unwrap();
         store.close().unwrap();
         while_off();

@@ -12,6 +12,7 @@ mod paid_orders;
 mod pools;
 mod process_loop;
 mod process_manager;
+mod reminders;
 mod second_start;
 mod site;
 
@@ -55,6 +56,7 @@ table! {
     the_transactions_survive_bad_days: pools::transactions::start, Never, backlog 400, by Partition, not [];
     the_stream_survives_bad_days: events::stream::start, Never, backlog 400, not [SlowWork, Outage];
     the_deadlines_survive_bad_days: events::deadlines::start, Never, backlog 60, not [SlowWork, BadRecord, Outage];
+    timers_without_a_handle_fire_on_bad_days: reminders::start, Never, backlog 60, not [SlowWork, BadRecord, Outage];
     the_view_survives_bad_days: events::view::start, Never, backlog 100, not [SlowWork, Outage];
     the_emails_survive_bad_days: events::emails::start, Never, backlog 60, not [SlowWork, BadRecord, Outage];
     the_thanks_survive_bad_days: events::thanks::start, Never, backlog 60, not [SlowWork, BadRecord, Outage];

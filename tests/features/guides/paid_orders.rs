@@ -1,15 +1,20 @@
 //! A piece is an order whose cheque is stored with it. Two reactions make it paid, and the first needs the bank. Its
 //! deadline is overdue long before that, and must come only afterwards.
+//!
+//! Each day ends with a kill and a close, which must repeat no finished reaction.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use logstead::events::{Event, EventType, Events, ProcessManager, Query, TypedAggregate};
 use logstead::pool::WorkerPool;
+use logstead::testing::SimDisk;
 use serde::{Deserialize, Serialize};
 
 use super::days::HOUR;
 use super::site::{Outcome, Program, Site, Started, Trouble, piece_of, unreachable_server};
+use crate::common::{manual, seed};
+use crate::waiting::{PATIENCE, until};
 
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
 enum Step {
@@ -80,6 +85,21 @@ impl Checkout {
         let events = self.events.read(&Query::kinds([kind]), ..)?;
         events.map(|event| Ok(piece_of(event?.stream()))).collect()
     }
+
+    /// Waits for the reactions to one more cheque. The clock stands still, so no periodic commit stores them.
+    fn cash_cheque(&self, piece: u32) -> Outcome {
+        self.events.append(format!("order-{piece}"), 0, [Event::encode(&Step::Cheque)])?;
+        until(|| self.with("Paid").unwrap().contains(&piece));
+        assert!(self.pool.wait_caught_up(PATIENCE)?);
+        Ok(())
+    }
+}
+
+/// Returns how many events and deadlines the manager gets after a restart on this disk.
+fn calls_after_restart(site: &Site, disk: &SimDisk) -> Outcome<usize> {
+    let store = manual(&site.work.clock).disk(disk).open(&site.dir)?;
+    let manager = Events::open(&store, "shop")?.process_manager("checkout", Query::all(), |_, _| Ok(()));
+    Ok(manager.on_deadline(|_, _| Ok(()))?.catch_up()?)
 }
 
 impl Program for Checkout {
@@ -99,6 +119,17 @@ impl Program for Checkout {
 
     fn stop(self: Box<Self>) -> Outcome {
         Ok(self.pool.stop()?)
+    }
+
+    fn end_day(self: Box<Self>, site: Site) -> Outcome {
+        const UNUSED_PIECE: u32 = 9_000;
+        self.cash_cheque(UNUSED_PIECE)?;
+        // A kill may repeat the reactions that have just finished.
+        until(|| calls_after_restart(&site, &site.disk.kill()).unwrap() == 0);
+        self.cash_cheque(UNUSED_PIECE + 1)?;
+        site.store.clone().close()?;
+        assert_eq!(calls_after_restart(&site, &site.disk.crash(seed()))?, 0, "a close repeats nothing");
+        Ok(())
     }
 
     /// An order whose deadline has found it paid counts as often as the bank has cashed its cheque.

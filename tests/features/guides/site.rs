@@ -39,10 +39,17 @@ pub(super) trait Program {
     fn stop(self: Box<Self>) -> Outcome {
         Ok(())
     }
+
+    /// Ends the last run, after the pieces of the day were checked.
+    fn end_day(self: Box<Self>, site: Site) -> Outcome {
+        self.stop()?;
+        Ok(site.store.close()?)
+    }
 }
 
 pub(super) struct Site {
     pub(super) disk: SimDisk,
+    pub(super) dir: String,
     pub(super) store: Store,
     pub(super) work: Arc<Work>,
 }
@@ -183,7 +190,7 @@ impl Site {
 
     pub(super) fn open(disk: SimDisk, dir: &str, work: Arc<Work>) -> Site {
         let store = Store::options().clock(work.clock.clone()).disk(&disk).open(dir).unwrap();
-        Site { disk, store, work }
+        Site { disk, dir: dir.to_owned(), store, work }
     }
 
     /// Stores a record for each piece, with the piece as its key and its value.
