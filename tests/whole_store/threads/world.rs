@@ -30,6 +30,8 @@ pub(super) struct World {
     pub(super) commands: Ledger,
     /// The events to which the process manager reacts.
     pub(super) orders: Ledger,
+    /// The records whose dead letters are sent back.
+    pub(super) parcels: Ledger,
     /// The key of each record. Only one thread sends a key, so its ids ascend.
     pub(super) keys: Mutex<BTreeMap<Id, String>>,
     /// The effects of the plain worker pool, which are outside of the store.
@@ -54,6 +56,7 @@ impl World {
             timers: Ledger::default(),
             commands: Ledger::default(),
             orders: Ledger::default(),
+            parcels: Ledger::default(),
             keys: Mutex::default(),
             handled: Mutex::default(),
             running: Mutex::default(),

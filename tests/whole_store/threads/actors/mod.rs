@@ -2,6 +2,7 @@
 
 mod administration;
 mod events;
+mod letters;
 mod loader;
 mod managers;
 mod members;
@@ -61,6 +62,7 @@ const ALL: &[Actor] = &[
     events::VIEW,
     events::SUBSCRIPTION,
     managers::MANAGER,
+    letters::LETTERS,
     observers::FOLLOWER,
     observers::MONITOR,
     observers::VERIFIER,
@@ -71,10 +73,11 @@ const ALL: &[Actor] = &[
 ];
 
 pub(super) fn draw(random: &mut Random) -> Vec<&'static str> {
-    // The manager has a generator of its own, so that the seeds of known failures keep the rest of their plans.
-    let mut for_manager = Random(!random.0);
+    // The newer actors have a generator of their own, so that the seeds of known failures keep the rest of their plans.
+    let newer = [managers::MANAGER.name, letters::LETTERS.name];
+    let mut for_newer = Random(!random.0);
     let is_drawn = |actor: &&Actor| {
-        let random = if actor.name == managers::MANAGER.name { &mut for_manager } else { &mut *random };
+        let random = if newer.contains(&actor.name) { &mut for_newer } else { &mut *random };
         random.below(100) < actor.percent
     };
     ALL.iter().filter(is_drawn).map(|actor| actor.name).collect()

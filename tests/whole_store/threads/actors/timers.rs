@@ -1,7 +1,7 @@
 //! Sets timers, and cancels some at about the time when they fire.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use logstead::timers::Timers;
 use logstead::{Record, Result, TopicConfig};
@@ -9,7 +9,7 @@ use logstead::{Record, Result, TopicConfig};
 use super::{Actor, DEFAULT};
 use crate::threads::ledger::{Certainty, Times};
 use crate::threads::life::Life;
-use crate::threads::world::TICK;
+use crate::threads::world::{PATIENCE, TICK};
 
 pub(super) const TIMERS: Actor = Actor { name: "timers", topics: &[FIRED], work, settle, ..DEFAULT };
 
@@ -52,7 +52,21 @@ fn set_one(life: &Life, timers: &Timers) -> Result<()> {
     Ok(())
 }
 
+/// Waits for the timers that are sure to fire, without asking the store for a handle.
+fn wait_without_handle(life: &Life) -> Result<()> {
+    let deadline = Instant::now() + PATIENCE;
+    let mut waiting = life.timers.at_least(Certainty::Durable);
+    while !waiting.is_empty() && Instant::now() < deadline {
+        life.pause(20);
+        let fired = life.read(FIRED)?;
+        waiting.retain(|id| !fired.contains(id));
+    }
+    life.require(waiting.is_empty(), "a timer fires without a handle", waiting);
+    Ok(())
+}
+
 fn settle(life: &Arc<Life>) -> Result<()> {
+    wait_without_handle(life)?;
     wait_until_all_have_fired(life)?;
     life.timers.check("the fired timers", &life.read(FIRED)?, Times::Once);
     Ok(())
