@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 
 use logstead::archive::{Loss, Repair, RepairReport};
 use logstead::testing::SimDisk;
+use logstead::{Acks, Partition, Record, Store};
 
 use super::{Step, crashes, step, transactions};
 use crate::ledger::answers::optional;
 use crate::ledger::audit::{Audit, right_or_error};
-use crate::ledger::entries::{Entry, Id, Place, Policy};
+use crate::ledger::entries::{Certainty, Entry, Id, Place, Policy, Sender, TopicNumber};
 use crate::ledger::mishap::{Disturbed, Mishaps};
 use crate::ledger::removal::RETENTION;
 use crate::ledger::world::{World, add};
@@ -47,10 +48,24 @@ fn repair_after_crash(world: &mut World, dice: &mut Dice) -> Outcome {
     add!(world, "[{crash:?}]");
     let disk = crash.remains_of(&world.disk);
     damage_log(world, dice, &disk)?;
+    let entry_count = world.ledger.entries.len();
+    let outcome = run_and_repair(world, dice, disk, &backup, has_later_records);
+    // The sound store has none of the records that were appended to the copy.
+    world.ledger.entries.truncate(entry_count);
+    outcome
+}
+
+fn run_and_repair(
+    world: &mut World,
+    dice: &mut Dice,
+    disk: SimDisk,
+    backup: &str,
+    has_later_records: bool,
+) -> Outcome {
     if dice.one_in(2) {
         run_once(world, dice, &disk)?;
     }
-    let (disk, report) = repair(world, dice, disk, &backup)?;
+    let (disk, report) = repair(world, dice, disk, backup)?;
     require(report.remaining.is_empty(), "a repair leaves no damage", &report)?;
     let lost = &report.lost;
     let may_list_losses = has_later_records || lost.iter().all(|loss| loss.offsets.end == i64::MAX);
@@ -122,6 +137,7 @@ fn run_once(world: &mut World, dice: &mut Dice, disk: &SimDisk) -> Outcome {
     add!(world, "run");
     let Ok(store) = world.options_on(disk).open(DIR) else { return Ok(()) };
     right_or_error(world.audit(dice, &store, Audit::CorruptCopy))?;
+    append_to_some(world, dice, &store)?;
     // The run lasts longer than any record or tombstone must stay. Its cleaning may fail at the damage.
     for _ in 0..dice.below(3) {
         add!(world, "clean");
@@ -132,6 +148,35 @@ fn run_once(world: &mut World, dice: &mut Dice, disk: &SimDisk) -> Outcome {
         }
     }
     let _ = store.close();
+    Ok(())
+}
+
+/// Appends to about half of the partitions. An offset of the backup that is used again makes the repair lose a record.
+fn append_to_some(world: &mut World, dice: &mut Dice, store: &Store) -> Outcome {
+    for (name, number) in world.ledger.live.clone() {
+        let Ok(topic) = store.topic(name) else { continue };
+        for partition in topic.iter_partitions() {
+            if dice.one_in(2) {
+                append_durably(world, dice, &partition, number)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The record stays in doubt if a call fails, which it may at the damage or at a size limit.
+fn append_durably(world: &mut World, dice: &mut Dice, partition: &Partition, topic: TopicNumber) -> Outcome {
+    let sender = Sender::Plain(world.next_number());
+    let id = world.draft(dice, topic, sender, Some(partition.number()));
+    let appended =
+        world.with_record(id, Record::without_topic(), |record| partition.append([record], None, Acks::All));
+    let Ok(receipt) = appended else { return Ok(()) };
+    let place = Place { partition: partition.number(), offset: receipt.offsets.start };
+    add!(world, "at {place:?}");
+    world.ledger.locate(id, place)?;
+    if partition.topic().sync().is_ok() {
+        world.ledger.entries[id].stored.raise(Certainty::Durable);
+    }
     Ok(())
 }
 
