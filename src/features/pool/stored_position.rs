@@ -1,6 +1,7 @@
 //! Lets code outside of a pool take turns with one: it passes over the records that a pool has done, and leaves its own
 //! progress in the same form.
 
+use std::mem;
 use std::time::Duration;
 
 use super::done_ahead::DoneAhead;
@@ -30,6 +31,8 @@ pub(crate) struct StoredPosition {
     has_finished: bool,
     unpaced_writes_left: usize,
     pace: Pace,
+    /// The first error of a write since the last commit.
+    written: Result<()>,
 }
 
 impl StoredPosition {
@@ -47,6 +50,7 @@ impl StoredPosition {
             has_finished: false,
             unpaced_writes_left: UNPACED_WRITES,
             pace: Pace::default(),
+            written: Ok(()),
         })
     }
 
@@ -75,14 +79,17 @@ impl StoredPosition {
                 self.unpaced_writes_left = 0;
             }
             bytes = stored_bytes + offset.metadata.len();
-            // The next commit has this record too, and returns its own error.
-            let _ = self.member.commit_async(&[(&*self.name.topic, self.name.partition, offset)]);
+            let written = self.member.commit_async(&[(&*self.name.topic, self.name.partition, offset)]);
+            if self.written.is_ok() {
+                self.written = written;
+            }
         }
         self.pace.pause(WRITE_PAUSE, bytes);
     }
 
     /// Commits that all records before `next` are done, except the open ones. Without a change it writes nothing, so a
-    /// caller that keeps failing at one record does not write each time.
+    /// caller that keeps failing at one record does not write each time. After the commit, it returns the error of a
+    /// write in [`StoredPosition::finish`], if one has failed.
     pub(crate) fn commit(&mut self, consumer: &mut Consumer, next: Offset) -> Result<()> {
         let first_undone = self.first_undone(next);
         if self.has_finished || first_undone != self.committed {
@@ -91,7 +98,7 @@ impl StoredPosition {
             self.committed = first_undone;
             self.has_finished = false;
         }
-        Ok(())
+        mem::replace(&mut self.written, Ok(()))
     }
 
     fn first_undone(&self, next: Offset) -> Offset {

@@ -152,5 +152,14 @@ fn building_a_view() {
 
 #[test]
 fn erasing_a_stream() {
-    Sweep::on(with_events()).erasing("secret").with_optional(12).run(|site| events(site)?.erase(["b"]));
+    let mut site = Site::on(with_events());
+    site.open().unwrap();
+    events(&site).unwrap().erase(["unknown"]).unwrap();
+    Sweep::on(site.closed()).erasing("secret").with_optional(12).run(|site| events(site)?.erase(["b"]));
+}
+
+#[test]
+fn erasing_the_first_stream_of_a_store() {
+    // This erasure also changes the catalog. Five changes replace its copy, which the next open repeats.
+    Sweep::on(with_events()).erasing("secret").with_optional(12 + 5).run(|site| events(site)?.erase(["b"]));
 }
