@@ -2,7 +2,7 @@
 
 use logstead::archive::{Archive, ArchiveConfig, Directory, Restore};
 
-use super::{Step, audit, step};
+use super::{Step, audit, groups, step};
 use crate::log::{Fate, Row};
 use crate::outcome::{Outcome, Stop, may_refuse};
 use crate::plan::Dice;
@@ -66,6 +66,7 @@ fn restore_topic(world: &mut World, dice: &mut Dice) -> Outcome {
             world.live.groups.entry(group).or_default().insert((topic.number, partition), offset);
         }
     }
+    groups::resume_member(world, topic.number);
     for (log, partition) in topic.logs.iter_mut().zip(store.topic(name)?.iter_partitions()) {
         let end = partition.try_log_end_offset()?;
         log.check_high_watermark(end)?;

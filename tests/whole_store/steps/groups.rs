@@ -10,7 +10,7 @@ use super::{Step, step, transactions};
 use crate::log::{Fate, Log, Selection, Visible};
 use crate::outcome::{Outcome, may_refuse, name_of, require, require_equal};
 use crate::plan::{Dice, TOPICS};
-use crate::reference::{Positions, Reference};
+use crate::reference::{Positions, Reference, TopicNumber};
 use crate::world::{Side, World, complete, note};
 
 pub(super) const STEPS: &[Step] = &[
@@ -197,6 +197,13 @@ fn member(world: &mut World, dice: &mut Dice) -> Outcome<KeptConsumer> {
         topics: Vec::new(),
         positions,
     })
+}
+
+/// Lets a member that has joined earlier begin a restored topic at the offsets of its group.
+pub(super) fn resume_member(world: &mut World, topic_number: TopicNumber) {
+    let Some(member) = &mut world.handles.member else { return };
+    let Some(committed) = world.live.groups.get(WITH_MEMBER) else { return };
+    member.positions.extend(committed.iter().filter(|((number, _), _)| *number == topic_number));
 }
 
 /// Polls once or up to the end.
