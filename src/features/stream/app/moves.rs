@@ -77,6 +77,12 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
             } else if spec.shares_time {
                 level_clocks(entries);
             }
+            // A moved row of a join can be older than all others of its new task.
+            if may_be_misplaced {
+                for entry in entries.iter_mut() {
+                    entry.clock.oldest = None;
+                }
+            }
         }
     }
     Ok(())
@@ -109,7 +115,7 @@ fn level_clocks(entries: &mut [RestoredState]) {
         let closed_to = greatest(|clock| clock.closed_to);
         let emitted_to = greatest(|clock| clock.emitted_to);
         for entry in entries.iter_mut() {
-            entry.clock = Clock { closed_to, emitted_to, oldest: None, ..entry.clock };
+            entry.clock = Clock { closed_to, emitted_to, ..entry.clock };
         }
     }
 }
