@@ -250,7 +250,8 @@ mod tests {
 
         fn pass_days(&self, days: i64) {
             self.clock.advance(Duration::from_millis((days * DAY_MS).cast_unsigned()));
-            let (calendar, payments) = (self.billing.calendar().unwrap(), self.billing.payments(charge));
+            let calendar = self.billing.calendar().unwrap();
+            let payments = self.billing.payments(charge);
             while calendar.catch_up().unwrap() + payments.catch_up().unwrap() > 0 {}
         }
 

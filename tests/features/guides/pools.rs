@@ -106,7 +106,7 @@ pub(super) mod uploads {
             .unwrap()
             .send_all((0..READINGS).map(|_| Record::to("readings").value(&value)))
             .unwrap();
-        // The pool commits, and so makes room, only while time passes.
+        // The pool's periodic commits free space in the buffer, so the test must advance the clock.
         let run = |call: &(dyn Fn() + Sync)| {
             std::thread::scope(|scope| {
                 let thread = scope.spawn(|| {

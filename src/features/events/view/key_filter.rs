@@ -66,9 +66,15 @@ impl KeyFilter {
         }
         let mut filled = KeyFilter { searches: self.searches, words: vec![0; WORDS], rows };
         for records in view.keys_only().scan(rows.base.max(view.try_log_start_offset()?)) {
-            records?.iter().filter_map(|record| record.key()).for_each(|key| filled.add_record_key(key));
+            for record in &records? {
+                if let Some(key) = record.key() {
+                    filled.add_record_key(key);
+                }
+            }
         }
-        unstored.for_each(|key| filled.add(key));
+        for key in unstored {
+            filled.add(key);
+        }
         *self = filled;
         Ok(())
     }

@@ -13,7 +13,7 @@ const RECORD_OVERHEAD: u64 = 100;
 pub(super) struct BufferRoom(HashMap<(String, i32), Result<u64>>);
 
 impl BufferRoom {
-    /// Takes the room for a record of this size.
+    /// Subtracts a record's size from the bytes that the partition can still take. Fails if the record does not fit.
     pub(super) fn take(&mut self, store: &Store, topic: &Topic, partition: i32, bytes: usize) -> Result<()> {
         let Some(safe_bytes) = safe_bytes(topic) else { return Ok(()) };
         let bytes = bytes as u64 + RECORD_OVERHEAD;
@@ -26,8 +26,14 @@ impl BufferRoom {
                 unread => Ok(share.saturating_sub(unread)),
             }
         });
-        *room = room.clone()?.checked_sub(bytes).ok_or_else(|| no_room(topic, partition));
-        room.clone().map(drop)
+        let free_bytes = room.clone()?;
+        if bytes > free_bytes {
+            let error = no_room(topic, partition);
+            *room = Err(error.clone());
+            return Err(error);
+        }
+        *room = Ok(free_bytes - bytes);
+        Ok(())
     }
 }
 
