@@ -114,7 +114,7 @@ fn the_index_lists_every_guide() {
 
 #[test]
 fn the_table_of_layers_names_every_module() {
-    let design = read("docs/design.md");
+    let design = read("ARCHITECTURE.md");
     let table = design.lines().skip_while(|line| !line.starts_with("| folder |"));
     let names = |cell: &str| Vec::from_iter(cell.split('`').skip(1).step_by(2).map(str::to_owned));
     let mut named: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
@@ -313,7 +313,7 @@ impl Page {
 // ───────── tests of the rules
 
 const GUIDE: &str = "docs/acks.md";
-const PAGE: &str = "docs/design.md";
+const PAGE: &str = "docs/README.md";
 
 #[test]
 fn each_kind_of_fault_is_found_with_its_line() {
@@ -328,7 +328,7 @@ fn each_kind_of_fault_is_found_with_its_line() {
         (GUIDE, "[a][groups]\n[groups]: groups.md", "1: [groups] has no definition"),
         (GUIDE, "[a](crate::Store)", "1: crate::Store does not exist"),
         (GUIDE, "[a](groups.md)", "1: groups.md is dead in rustdoc"),
-        (GUIDE, "[a][design]\n\n[design]: design.md", "1: design.md is dead in rustdoc"),
+        (GUIDE, "[a][index]\n\n[index]: README.md", "1: README.md is dead in rustdoc"),
         (GUIDE, "[a][groups]\n\n[groups]: keys.md", "1: keys.md is dead in rustdoc"),
         (GUIDE, "[a][keys#b]\n\n[keys#b]: keys.md#b", "1: keys.md#b names no heading"),
         (GUIDE, "[a][keys]\n\n[keys]: keys.md#what-it-costs", "1: keys.md#what-it-costs is dead in rustdoc"),

@@ -54,6 +54,8 @@ fn broken_link(root: &Path, document: &Path, link: &str) -> Option<String> {
     let path = document.parent().unwrap_or(root).join(target);
     let why = match path.canonicalize() {
         Err(_) => "does not exist",
+        // Cargo cannot package the folder of another crate. The registry leads such a link to the repository.
+        Ok(_) if target.trim_start_matches("../").starts_with("benches/comparison/") => return None,
         Ok(path)
             if !packaged(root)
                 .iter()
@@ -80,7 +82,7 @@ fn packaged(root: &Path) -> Vec<String> {
 #[test]
 fn the_links_of_packaged_documents_hold() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let folders = ["", "docs", "docs/benchmarks", "examples", "examples/data"];
+    let folders = ["", "docs", "examples", "examples/data"];
     let files = folders.iter().flat_map(|folder| fs::read_dir(root.join(folder)).unwrap());
     let documents =
         files.map(|file| file.unwrap().path()).filter(|path| path.extension().is_some_and(|e| e == "md"));

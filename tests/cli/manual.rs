@@ -69,7 +69,7 @@ fn each_command_line_of_the_manual_and_the_help_runs() {
     let fixture = fixture();
     let mut sources = BTreeMap::new();
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let pages = ["docs", "docs/benchmarks"].iter().flat_map(|dir| fs::read_dir(root.join(dir)).unwrap());
+    let pages = ["docs", "benches/comparison"].iter().flat_map(|dir| fs::read_dir(root.join(dir)).unwrap());
     let paths = pages.map(|entry| entry.unwrap().path()).chain([root.join("README.md")]);
     for path in paths.filter(|path| path.extension().is_some_and(|extension| extension == "md")) {
         for script in scripts_of_page(&fs::read_to_string(&path).unwrap()) {

@@ -1,4 +1,4 @@
-//! Compares logstead with other logs, stores and stream processors, and writes the tables in `docs/benchmarks/`.
+//! Compares logstead with other logs, stores and stream processors, and writes the tables in `benches/comparison/`.
 //!
 //! ```text
 //! cargo run --release --manifest-path benches/peers/Cargo.toml -- all [OPTION…] [SIDE…]
@@ -16,7 +16,7 @@
 //! - `--out DIR`: writes `figures.tsv` to this directory.
 //!
 //! It prints all figures. A run without sides, and with no options but `--once` and `--ext4-image`, also replaces the
-//! figures in `docs/benchmarks/`. `page` writes the tables and the chart again from the saved
+//! figures in `benches/comparison/`. `page` writes the tables and the chart again from the saved
 //! figures, and `page DIR…` from those of several runs with `--out`. `step WORKLOAD SIDE DIR` runs one step, for a
 //! profiler.
 //!

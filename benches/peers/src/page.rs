@@ -1,4 +1,4 @@
-//! Replaces the chart and the tables in `docs/benchmarks/`. A table is between two comments, such as
+//! Replaces the chart and the tables in `benches/comparison/`. A table is between two comments, such as
 //! `<!-- logs -->` and `<!-- end -->`. The text around them stays as it is.
 
 use std::fmt::Write;
@@ -11,7 +11,7 @@ use crate::tables::{Cell, Row, SUMMARY, TABLES, Table, WORST_LOSS};
 use crate::{ROUNDS, image};
 
 /// The directory of the page in the repository.
-pub const DIR: &str = "docs/benchmarks";
+pub const DIR: &str = "benches/comparison";
 
 /// Writes nothing if a figure is missing. Only those from the image are optional.
 pub fn write(repository: &Path, figures: &Figures) -> Result<(), String> {

@@ -1,4 +1,4 @@
-//! Defines the rows and columns of the tables in `docs/benchmarks/README.md`.
+//! Defines the rows and columns of the tables in `benches/comparison/README.md`.
 
 use crate::figures::{Figures, median};
 use crate::logs::peer::{self, Place};
