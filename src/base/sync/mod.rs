@@ -10,6 +10,7 @@
 
 pub(crate) mod atomic64;
 mod background;
+mod broadcast;
 pub(crate) mod callback;
 mod changes;
 pub(crate) mod in_flight;
@@ -28,6 +29,7 @@ mod under_shuttle;
 mod user_clock;
 
 pub(crate) use background::{Background, TaskQueue};
+pub(crate) use broadcast::Broadcast;
 pub(crate) use changes::{ChangeFlag, ChangeFlags};
 pub(crate) use locks::{Condvar, Mutex, MutexGuard, RwLock};
 pub(crate) use notify::{Notify, Waiters};
