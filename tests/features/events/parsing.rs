@@ -51,6 +51,32 @@ impl EventType for Whole<true> {
     const UPGRADES: &[Upgrade] = &[|_, _| {}];
 }
 
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "t")]
+enum Internal<const UPGRADES: bool> {
+    Unit,
+    One { a: Option<Part> },
+    Named(Whole<false>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(tag = "t", content = "a")]
+enum Adjacent<const UPGRADES: bool> {
+    Unit,
+    One(Option<Part>),
+    #[serde(other)]
+    Unknown,
+}
+
+impl<const UPGRADES: bool> EventType for Internal<UPGRADES> {
+    const RENAMED: &'static [(&'static str, &'static str)] = RENAMED;
+    const UPGRADES: &[Upgrade] = if UPGRADES { &[|_, _| {}] } else { &[] };
+}
+
+impl<const UPGRADES: bool> EventType for Adjacent<UPGRADES> {
+    const UPGRADES: &[Upgrade] = if UPGRADES { &[|_, _| {}] } else { &[] };
+}
+
 /// A variant for each request that a `Deserialize` can make.
 #[derive(Debug, Serialize, Deserialize)]
 enum Part {
@@ -314,6 +340,42 @@ fn compare(texts: &[String]) -> usize {
 #[test]
 fn each_odd_part_has_the_same_value_or_error_in_both_ways() {
     assert!(compare(&leaf_parts()) > 80);
+}
+
+#[test]
+fn a_tagged_enum_has_the_same_value_or_error_in_both_ways() {
+    let forms = [
+        r#"{"a":<,"t":"One"}"#,
+        r#"{"t":"One","a":<}"#,
+        r#"{"a":<,"b":0.1,"t":"Named"}"#,
+        r#"{"a":<,"a":null,"t":"One"}"#,
+        r#"{"a":<,"t":"Former"}"#,
+        r#"{"a":<,"t":"Unit"}"#,
+        r#"{"a":<}"#,
+        r#"["One",<]"#,
+    ];
+    let events = Events::open(&Store::in_memory().unwrap(), "e").unwrap();
+    for part in leaf_parts() {
+        let kinds_and_forms =
+            ["One", "Named", "Former"].into_iter().flat_map(|kind| forms.map(|form| (kind, form)));
+        let all = kinds_and_forms.map(|(kind, form)| Event::new(kind, form.replace('<', &part)));
+        events.append("s", Expected::Any, all).unwrap();
+    }
+    let mut values = 0;
+    for event in events.read_stream("s", ..).unwrap() {
+        let event = event.unwrap();
+        let text = String::from_utf8_lossy(event.data());
+        let internal = decoded::<Internal<true>>(&event);
+        assert_eq!(decoded::<Internal<false>>(&event), internal, "{} {text}", event.kind());
+        assert_eq!(
+            decoded::<Adjacent<false>>(&event),
+            decoded::<Adjacent<true>>(&event),
+            "{} {text}",
+            event.kind()
+        );
+        values += usize::from(internal.is_ok());
+    }
+    assert!(values > 1_000, "{values}");
 }
 
 #[test]
