@@ -14,19 +14,22 @@
 //!
 //! | bytes | content |
 //! |---|---|
-//! | 0 | 16, plus the number of the codec that compressed the content: 0 none, 1 gzip, 2 snappy, 3 lz4, 4 zstd |
+//! | 0 | 32, plus the number of the codec that compressed the content: 0 none, 1 gzip, 2 snappy, 3 lz4, 4 zstd |
 //! | 1 to 8 | the id of the key |
-//! | 9 to 24 | a random salt |
+//! | 9 to 12 | a salt |
+//! | 13 to 24 | the nonce |
 //! | 25 to the end | the content, encrypted with AES-256-GCM, and its tag of 16 bytes |
 //!
 //! - The content is the value and the headers, encoded as in a Kafka record, from the length of the value to the end.
 //! - The key of the record is 32 bytes of HKDF-SHA256 with the secret key, this salt, and the info
 //!   `logstead record key`.
 //! - The id of a key is 8 bytes of HKDF-SHA256 with the secret key, no salt, and the info `logstead key id`.
-//! - The nonce is 4 zero bytes, and the offset of the record in 8 bytes.
+//! - The nonce is the offset of the record, XOR 12 random bytes that each append draws.
 //! - The authenticated data are bytes 0 to 8 of the envelope; the length of the topic's name in 4 bytes, and the name;
 //!   the partition in 4 bytes; the timestamp in 8 bytes; then a byte 1 and the key of the record, or a byte 0 if it has
-//!   none.
+//!   none; and the offset in 8 bytes.
+//! - Version 0.1 has written envelopes whose first byte has 16 in place of 32. Their bytes 9 to 24 are the salt, their
+//!   nonce is 4 zero bytes and the offset, and their authenticated data end before the offset.
 //! - `Key::from_passphrase` uses PBKDF2-HMAC-SHA256 with 600,000 rounds.
 //!
 //! The stored record has none of your headers. If it has no value, it is a tombstone for compaction. Then the envelope

@@ -9,12 +9,19 @@ use std::ops::Bound;
 use super::Events;
 use crate::{Offset, Result};
 
+/// Queries do not make a handle keep more names than this.
+const NAMES_FOR_QUERIES_MAX: usize = 1 << 20;
+
 /// The keys of all records before `end`.
 #[derive(Debug, Default)]
 pub(super) struct StreamNames {
     names: BTreeSet<Box<str>>,
     /// The instance of the log that was scanned, and the offset at which the next scan continues.
     end: Option<(u64, Offset)>,
+    /// How many positions queries for a prefix have scanned since the names were last collected.
+    scanned_by_queries: Offset,
+    /// Whether a query has found more than [`NAMES_FOR_QUERIES_MAX`] names.
+    are_too_many: bool,
 }
 
 impl Events {
@@ -37,12 +44,45 @@ impl Events {
     /// # Errors
     /// Returns the errors of [`Events::read`].
     pub fn streams(&self, prefix: impl Into<String>) -> Result<Streams> {
-        self.collect_names()?;
+        self.collect_names(usize::MAX)?;
         Ok(Streams { events: self.clone(), prefix: prefix.into(), after: None })
     }
 
-    /// Adds the keys of the records since the last scan to the cached names. No lock is held during the scan.
-    fn collect_names(&self) -> Result<()> {
+    /// Returns the names with `prefix`, for a query over this many positions. Returns `None` if the query should scan
+    /// them instead: there are more than `names_max` such names, or collecting the names does not pay yet.
+    pub(super) fn names_for_query(
+        &self,
+        prefix: &str,
+        position_count: Offset,
+        names_max: usize,
+    ) -> Result<Option<Vec<Vec<u8>>>> {
+        let end = self.inner.partition.try_high_watermark()?;
+        let mut cached = self.inner.stream_names.lock();
+        cached.scanned_by_queries += position_count;
+        // A single reader that follows the events scans each position once, and so never collects the names.
+        let uncollected = end - cached.end.map_or(0, |(_, read_to)| read_to);
+        if cached.are_too_many || cached.scanned_by_queries <= uncollected {
+            return Ok(None);
+        }
+        cached.scanned_by_queries = 0;
+        drop(cached);
+        match self.collect_names(NAMES_FOR_QUERIES_MAX) {
+            // The corruption can be outside of the query's positions. If it is not, the scan returns the error.
+            Err(error) if error.is_corrupt() => return Ok(None),
+            collected => collected?,
+        }
+        let cached = self.inner.stream_names.lock();
+        let later_names = cached.names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+        let with_prefix = later_names.take_while(|name| name.starts_with(prefix));
+        if cached.are_too_many || with_prefix.clone().nth(names_max).is_some() {
+            return Ok(None);
+        }
+        Ok(Some(with_prefix.map(|name| name.as_bytes().to_vec()).collect()))
+    }
+
+    /// Adds the keys of the records since the last scan to the cached names. No lock is held during the scan. With more
+    /// than `names_max` names, it sets [`StreamNames::are_too_many`], and may leave some out.
+    fn collect_names(&self, names_max: usize) -> Result<()> {
         let log = self.inner.partition.opened()?;
         let instance = log.instance();
         let end = log.high_watermark();
@@ -61,10 +101,15 @@ impl Events {
                     new_names.insert(name.into());
                 }
             }
+            if new_names.len() > names_max {
+                self.inner.stream_names.lock().are_too_many = true;
+                return Ok(());
+            }
         }
         let mut cached = self.inner.stream_names.lock();
         cached.names.extend(new_names);
         cached.end = Some((instance, end));
+        cached.are_too_many = cached.names.len() > names_max;
         Ok(())
     }
 }

@@ -1,46 +1,81 @@
-//! The keys that encrypt records. They are derived from the keys of the keyring.
+//! The keys that encrypt records. They are derived from the keys of the keyring, which takes longer than encrypting
+//! 1 KiB.
+//!
+//! A [`Key`] owns the keys that were derived from it, so they are dropped with it. A store limits their number.
 
 use std::collections::VecDeque;
 
-use ring::aead;
-
-use super::{Key, KeyId};
+use super::key::{DerivedKey, Key, Salt, WeakKey};
 use crate::base::sync::{Arc, Mutex};
 
-pub(super) const SALT_BYTES: usize = 16;
+/// How many derived keys a store caches. Each takes about 1 KiB.
+const CACHED_KEYS_MAX: usize = 16 * 1024;
 
-/// How many derived keys a store caches. Each takes about 600 bytes.
-const CACHED_KEYS_MAX: usize = 64;
-
-/// A cache of the keys that a store has derived last. Deriving a key takes longer than encrypting 1 KiB with it.
+/// The keys that a store has cached, the oldest first.
 #[derive(Default)]
-pub(super) struct DerivedKeys(Mutex<VecDeque<Arc<DerivedKey>>>);
-
-pub(super) struct DerivedKey {
-    from: KeyId,
-    pub(super) salt: [u8; SALT_BYTES],
-    pub(super) key: aead::LessSafeKey,
-}
-
-impl DerivedKey {
-    /// Returns true if this was derived from this key with this salt.
-    #[inline]
-    pub(super) fn is_of(&self, from: KeyId, salt: &[u8; SALT_BYTES]) -> bool {
-        self.from == from && self.salt == *salt
-    }
-}
+pub(super) struct DerivedKeys(Mutex<VecDeque<(WeakKey, Salt)>>);
 
 impl DerivedKeys {
     /// Returns the key that is derived from `key` with `salt`, from the cache if possible.
-    pub(super) fn get(&self, key: &Key, salt: &[u8; SALT_BYTES]) -> Arc<DerivedKey> {
-        let cached = self.0.lock().iter().find(|cached| cached.is_of(key.id(), salt)).cloned();
-        cached.unwrap_or_else(|| {
-            let derived = DerivedKey { from: key.id(), salt: *salt, key: key.for_records(salt) };
-            let derived = Arc::new(derived);
-            let mut cache = self.0.lock();
-            cache.truncate(CACHED_KEYS_MAX - 1);
-            cache.push_front(Arc::clone(&derived));
-            derived
-        })
+    pub(super) fn get(&self, key: &Key, salt: &Salt) -> Arc<DerivedKey> {
+        let cached = key.derived().get(salt).cloned();
+        cached.unwrap_or_else(|| self.derive(key, salt))
+    }
+
+    fn derive(&self, key: &Key, salt: &Salt) -> Arc<DerivedKey> {
+        let derived = Arc::new(key.for_records(salt));
+        key.derived().insert(*salt, Arc::clone(&derived));
+        let mut cached = self.0.lock();
+        if cached.len() == CACHED_KEYS_MAX
+            && let Some((oldest_key, oldest_salt)) = cached.pop_front()
+        {
+            evict(&oldest_key, &oldest_salt);
+        }
+        cached.push_back((key.downgrade(), *salt));
+        derived
+    }
+}
+
+impl Drop for DerivedKeys {
+    fn drop(&mut self) {
+        for (key, salt) in self.0.lock().iter() {
+            evict(key, salt);
+        }
+    }
+}
+
+fn evict(key: &WeakKey, salt: &Salt) {
+    if let Some(key) = key.upgrade() {
+        key.derived().remove(salt);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_derived_key_is_dropped_with_its_key_or_its_store() {
+        let store = DerivedKeys::default();
+        let forgotten = Key::from_bytes([1; 32]);
+        let kept = Key::from_bytes([2; 32]);
+        let of_forgotten = Arc::downgrade(&store.get(&forgotten, &[0; 16]));
+        let of_kept = Arc::downgrade(&store.get(&kept, &[0; 16]));
+        drop(forgotten);
+        assert_eq!((of_forgotten.strong_count(), of_kept.strong_count()), (0, 1));
+        drop(store);
+        assert_eq!(of_kept.strong_count(), 0);
+    }
+
+    #[test]
+    fn a_store_caches_only_the_newest_keys() {
+        let store = DerivedKeys::default();
+        let key = Key::from_bytes([1; 32]);
+        for number in 0..=CACHED_KEYS_MAX as u128 {
+            store.get(&key, &number.to_be_bytes());
+        }
+        let cached = key.derived();
+        assert_eq!(cached.len(), CACHED_KEYS_MAX);
+        assert!(!cached.contains_key(&[0; 16]));
     }
 }

@@ -1,5 +1,6 @@
 //! Secret keys, and how their ids and the keys for records are derived from them.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU32;
 
@@ -8,7 +9,7 @@ use ring::{aead, hkdf, pbkdf2};
 use zeroize::Zeroizing;
 
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::sync::Arc;
+use crate::base::sync::{Arc, Weak};
 
 /// The number of iterations for a passphrase, as recommended for PBKDF2 with SHA-256 by the OWASP in 2023.
 const PASSPHRASE_ITERATIONS: NonZeroU32 = NonZeroU32::new(600_000).expect("it is not 0");
@@ -16,6 +17,7 @@ const PASSPHRASE_ITERATIONS: NonZeroU32 = NonZeroU32::new(600_000).expect("it is
 const ID_INFO: &[u8] = b"logstead key id";
 const NAME_INFO: &[u8] = b"logstead subject";
 const RECORD_INFO: &[u8] = b"logstead record key";
+const INDEX_INFO: &[u8] = b"logstead index secret";
 
 /// Identifies a [`Key`] without revealing it. It is derived from the key, and each encrypted record has it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -62,6 +64,37 @@ pub struct Key(Arc<Secret>);
 struct Secret {
     id: KeyId,
     bytes: Zeroizing<[u8; 32]>,
+    /// The cached keys that were derived from this one. A key can outlive a store, so this lock is not one of a store.
+    derived: parking_lot::Mutex<BTreeMap<Salt, Arc<DerivedKey>>>,
+}
+
+// The cache of derived keys has a lock, under which nothing panics.
+impl std::panic::RefUnwindSafe for Secret {}
+
+pub(super) type Salt = [u8; 16];
+
+/// A key that encrypts records.
+pub(super) struct DerivedKey {
+    from: KeyId,
+    salt: Salt,
+    pub(super) key: aead::LessSafeKey,
+}
+
+impl DerivedKey {
+    /// Returns true if this was derived from this key with this salt.
+    #[inline]
+    pub(super) fn is_of(&self, from: KeyId, salt: &Salt) -> bool {
+        self.from == from && self.salt == *salt
+    }
+}
+
+/// Refers to a [`Key`] without keeping its secret in memory.
+pub(super) struct WeakKey(Weak<Secret>);
+
+impl WeakKey {
+    pub(super) fn upgrade(&self) -> Option<Key> {
+        self.0.upgrade().map(Key)
+    }
 }
 
 impl Key {
@@ -79,7 +112,7 @@ impl Key {
         let bytes = Zeroizing::new(secret);
         let mut id = [0; KeyId::BYTES];
         derive(&[], &*bytes, ID_INFO, Length(KeyId::BYTES), |okm| okm.fill(&mut id));
-        Key(Arc::new(Secret { id: KeyId(id), bytes }))
+        Key(Arc::new(Secret { id: KeyId(id), bytes, derived: Default::default() }))
     }
 
     /// Creates a random key.
@@ -122,14 +155,29 @@ impl Key {
         &self.0.bytes
     }
 
-    /// Derives the key for the records of one append.
-    pub(super) fn for_records(&self, salt: &[u8]) -> aead::LessSafeKey {
+    pub(super) fn downgrade(&self) -> WeakKey {
+        WeakKey(Arc::downgrade(&self.0))
+    }
+
+    pub(super) fn derived(&self) -> parking_lot::MutexGuard<'_, BTreeMap<Salt, Arc<DerivedKey>>> {
+        self.0.derived.lock()
+    }
+
+    /// Derives the secret with which an index hashes headers.
+    pub(super) fn for_index(&self, salt: &[u8]) -> [u8; 16] {
+        let mut secret = [0; 16];
+        derive(salt, &*self.0.bytes, INDEX_INFO, Length(secret.len()), |okm| okm.fill(&mut secret));
+        secret
+    }
+
+    /// Derives the key for the records that have this salt.
+    pub(super) fn for_records(&self, salt: &Salt) -> DerivedKey {
         let mut key = None;
         derive(salt, &*self.0.bytes, RECORD_INFO, &aead::AES_256_GCM, |okm| {
             key = Some(aead::LessSafeKey::new(okm.into()));
             Ok(())
         });
-        key.expect("HKDF can derive a key of this length")
+        DerivedKey { from: self.id(), salt: *salt, key: key.expect("HKDF can derive a key of this length") }
     }
 }
 

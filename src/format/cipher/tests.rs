@@ -1,7 +1,9 @@
 //! Changes what is stored, and checks that no change gives a wrong value.
 
+use std::collections::BTreeSet;
+
 use super::*;
-use crate::base::error::ErrorKind;
+use crate::base::error::{Error, ErrorKind};
 use crate::base::sync::Arc;
 use crate::base::types::TopicName;
 use crate::format::record::{
@@ -53,14 +55,23 @@ fn encrypted(cipher: &LogCipher, plain: Sealed) -> Sealed {
     sealed
 }
 
+/// Returns the records up to the first that cannot be decrypted, and its error.
+fn opened_part(cipher: &LogCipher, header: &BatchHeader, section: &[u8]) -> (Vec<Said>, Result<(), Error>) {
+    let mut decryption = match cipher.decryption() {
+        Ok(decryption) => decryption,
+        Err(error) => return (Vec::new(), Err(error)),
+    };
+    let result = RecordIter::new(section).try_for_each(|record| {
+        let offset = header.base_offset + Offset::from(record.offset_delta);
+        decryption.add(&record, offset, header.timestamp(record.timestamp_delta), 0)
+    });
+    let (buffer, _) = decryption.take();
+    (RecordIter::new(&buffer).map(|record| said(header, &record)).collect(), result)
+}
+
 fn opened(cipher: &LogCipher, header: &BatchHeader, section: &[u8]) -> Result<Vec<Said>, Error> {
-    let opened = cipher.open(header, section, 0..Offset::MAX)?;
-    match opened.failed {
-        Some((_, error)) => Err(error),
-        None => {
-            Ok(RecordIter::new(&opened.buffer[opened.records]).map(|record| said(header, &record)).collect())
-        }
-    }
+    let (records, result) = opened_part(cipher, header, section);
+    result.map(|()| records)
 }
 
 #[test]
@@ -76,16 +87,6 @@ fn what_was_encrypted_is_read_again() {
             let stored = encrypted(&cipher, sample(20, codec, append_time));
             assert!(!stored.bytes().windows(10).any(|window| window == b"compresses"));
             assert_eq!(opened(&cipher, stored.header(), records_of(&stored)).unwrap(), expected);
-            // Of the records that are not wanted, only the visible part is returned.
-            let some = cipher.open(stored.header(), records_of(&stored), HOME.2 + 3..HOME.2 + 4).unwrap();
-            let some =
-                RecordIter::new(&some.buffer[some.records]).map(|record| said(stored.header(), &record));
-            for (i, (record, expected)) in some.zip(&expected).enumerate() {
-                match i {
-                    3 => assert_eq!(record, *expected),
-                    _ => assert_eq!(record, (expected.0.clone(), expected.1, None, Vec::new())),
-                }
-            }
         }
     }
 }
@@ -108,6 +109,36 @@ fn an_envelope_opens_only_in_its_place() {
     let error =
         opened(&LogCipher::new(&SharedKeyring::default(), &TopicName::new("t").unwrap(), 0), header, section);
     assert!(matches!(error.unwrap_err().kind(), ErrorKind::NoKeyring { .. }));
+}
+
+/// Two copies of a virtual machine have the same cipher, and append other records at the same offsets.
+#[test]
+fn appends_at_the_same_offsets_share_a_salt_and_no_nonce() {
+    let cipher = cipher(keys(), HOME.0, HOME.1);
+    let mut salts = BTreeSet::new();
+    let mut nonces = Vec::new();
+    for _ in 0..100 {
+        let stored = encrypted(&cipher, sample(5, Compression::None, None));
+        for envelope in RecordIter::new(records_of(&stored)).filter_map(|record| record.value) {
+            salts.insert(envelope[9..13].to_vec());
+            nonces.push(envelope[13..25].to_vec());
+        }
+    }
+    assert_eq!(salts.len(), 1);
+    assert_eq!(BTreeSet::from_iter(&nonces).len(), 400);
+}
+
+#[test]
+fn a_salt_serves_a_limited_range_of_offsets() {
+    let cipher = cipher(keys(), HOME.0, HOME.1);
+    let plain = [sample(1, Compression::None, None)];
+    let chosen = cipher.choose_keys(&plain).unwrap();
+    let salt_at = |offset| {
+        let stored = cipher.seal(&plain, &chosen, offset).unwrap().remove(0);
+        RecordIter::new(records_of(&stored)).next().unwrap().value.unwrap()[9..13].to_vec()
+    };
+    assert_eq!(salt_at(0), salt_at((1 << 20) - 1));
+    assert_ne!(salt_at(0), salt_at(1 << 20));
 }
 
 /// Changes bytes, exchanges envelopes, and repeats records, and makes the batch valid again for Kafka.
@@ -159,11 +190,11 @@ fn no_change_gives_a_wrong_value(changes: usize) {
             builder.push_stored(timestamp, &record).unwrap();
         }
         let changed = builder.seal(Compression::None, None, &mut Vec::new()).unwrap();
-        let result = cipher.open(header, records_of(&changed), 0..Offset::MAX).unwrap();
-        let end = result.failed.as_ref().map_or(originals.len(), |(offset, _)| (offset - HOME.2) as usize);
-        let records = RecordIter::new(&result.buffer[result.records]).map(|record| said(header, &record));
+        let (records, result) = opened_part(&cipher, header, records_of(&changed));
+        let end = records.len();
         // A record is either the original one, or it is refused.
-        assert!(records.take(end).eq(expected.iter().take(end).cloned()));
+        assert_eq!(records, expected[..end]);
+        assert_eq!(result.is_ok(), end == originals.len());
         assert!(end == at || end == originals.len());
         noticed += usize::from(end == at);
     }
@@ -173,9 +204,15 @@ fn no_change_gives_a_wrong_value(changes: usize) {
 #[test]
 fn bytes_without_meaning_are_refused() {
     let cipher = cipher(keys(), HOME.0, HOME.1);
-    for value in
-        [None, Some(&b""[..]), Some(b"plain"), Some(&[0x10; 41]), Some(&[0xff; 60]), Some(&[0x17; 60])]
-    {
+    for value in [
+        None,
+        Some(&b""[..]),
+        Some(b"plain"),
+        Some(&[0x10; 41]),
+        Some(&[0x20; 41]),
+        Some(&[0xff; 60]),
+        Some(&[0x17; 60]),
+    ] {
         let mut builder = BatchBuilder::new(100);
         builder.push(0, Some(b"k"), value, &[]).unwrap();
         let stored = builder.seal(Compression::None, None, &mut Vec::new()).unwrap();

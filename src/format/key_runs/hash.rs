@@ -5,30 +5,25 @@ use std::hash::Hasher as _;
 
 use siphasher::sip::SipHasher13;
 
-use crate::base::error::Result;
-use crate::base::random::random_bytes;
-
 /// Hashes keys and headers for the index.
 #[derive(Clone, Debug)]
 pub(crate) struct Hasher {
     pub(crate) secret: [u8; 16],
     keys: SipHasher13,
+    unread: SipHasher13,
     headers: SipHasher13,
 }
 
 impl Hasher {
-    pub(crate) fn random() -> Result<Self> {
-        random_bytes().map(Hasher::new)
-    }
-
     pub(crate) fn new(secret: [u8; 16]) -> Self {
         // Another secret for headers, so that a header never has the hash of an equal key.
-        let others = secret.map(|byte| !byte);
-        Hasher {
-            secret,
-            keys: SipHasher13::new_with_key(&secret),
-            headers: SipHasher13::new_with_key(&others),
-        }
+        let others = SipHasher13::new_with_key(&secret.map(|byte| !byte));
+        Hasher { secret, keys: SipHasher13::new_with_key(&secret), unread: others, headers: others }
+    }
+
+    /// Hashes headers with a secret that the files do not have.
+    pub(crate) fn with_header_secret(self, secret: &[u8; 16]) -> Self {
+        Hasher { headers: SipHasher13::new_with_key(secret), ..self }
     }
 
     #[inline]
@@ -38,7 +33,7 @@ impl Hasher {
 
     /// Returns the hash for entries that stand for unreadable records. Its input is a name length that no header has.
     pub(crate) fn unread(&self) -> u64 {
-        self.headers.hash(&u64::MAX.to_le_bytes()) >> 16
+        self.unread.hash(&u64::MAX.to_le_bytes()) >> 16
     }
 
     #[inline]

@@ -192,6 +192,22 @@ impl Recent {
         self.back_from(last).take_while(move |entry| entry.offset >= offsets.start)
     }
 
+    /// Counts the entries with a hash at these offsets. Beyond the last `enough` ones, it assumes that the earlier
+    /// offsets have them at the same rate.
+    #[cfg(feature = "events")]
+    pub(crate) fn count_within(&self, hash: u64, offsets: Range<Offset>, enough: usize) -> usize {
+        let start = offsets.start.max(self.from);
+        let end = offsets.end.min(self.to);
+        let mut count = 0;
+        for entry in self.back_within(hash, offsets) {
+            count += 1;
+            if count == enough {
+                return count.saturating_mul((end - start) as usize) / (end - entry.offset).max(1) as usize;
+            }
+        }
+        count
+    }
+
     fn back_from<'r>(&'r self, last: Option<&'r ChainEntry>) -> impl Iterator<Item = Entry> + 'r {
         std::iter::successors(last, |link| self.by_number(link.previous)).map(|link| self.entry(link))
     }

@@ -185,14 +185,15 @@ fn names_have_the_offsets() {
 
 #[test]
 fn a_header_never_has_the_hash_of_an_equal_key_or_of_another_split() {
-    let hasher = Hasher::random().unwrap();
+    let hasher = Hasher::new([1; 16]);
     assert_eq!(hasher.key(b"ab"), Hasher::new(hasher.secret).key(b"ab"));
     let hashes = [
         hasher.key(b"ab"),
         hasher.header(b"", b"ab"),
         hasher.header(b"a", b"b"),
         hasher.header(b"ab", b""),
-        Hasher::random().unwrap().key(b"ab"),
+        Hasher::new([2; 16]).key(b"ab"),
+        hasher.clone().with_header_secret(&[3; 16]).header(b"a", b"b"),
     ];
     for (i, hash) in hashes.iter().enumerate() {
         assert!(*hash < 1 << 48 && !hashes[..i].contains(hash));

@@ -1,9 +1,5 @@
 //! Collects records into a batch and seals it, so that it is ready to be appended to the log.
 
-use std::mem;
-#[cfg(feature = "encryption")]
-use std::ops::Range;
-
 use super::control::{self, ControlType};
 use super::header::BatchHeader;
 use super::record::RawRecord;
@@ -12,6 +8,7 @@ use super::small;
 use super::varint::{self, Writer, len_size, nullable_size, write_nullable};
 use super::{Compression, Header, Headers, Invalid, TimestampType, compression, layout as at, unpacked};
 use crate::base::limits::{BATCH_BYTES_MAX, BATCH_HEADER_BYTES, HEADERS_MAX};
+use std::mem;
 
 /// The size of the header count of a record with few headers.
 pub(super) const HEADER_COUNT_BYTES: usize = 1;
@@ -21,7 +18,7 @@ pub(super) const HEADER_COUNT_BYTES: usize = 1;
 const NULL_BYTES: usize = 1;
 
 /// The largest size of a record's length, attributes and deltas.
-const RECORD_OVERHEAD: usize = 2 * varint::MAX_32 + varint::MAX_64 + 1;
+pub(super) const RECORD_OVERHEAD: usize = 2 * varint::MAX_32 + varint::MAX_64 + 1;
 
 /// Spare bytes after the last record, so that writing it never grows a buffer that was created with enough capacity.
 const SLACK: usize = RECORD_OVERHEAD + Writer::OVERSHOOT;
@@ -128,8 +125,6 @@ pub(crate) enum Fill<'h> {
     /// The bytes are the value of a header with this name. The record's value is null. The given name and value, if
     /// any, are its only other header.
     Header(&'static str, Option<(&'static str, &'h [u8])>),
-    /// The bytes are the encoded value and headers, as [`RawRecord::write_behind_key`] writes them.
-    ValueAndHeaders,
 }
 
 impl BatchBuilder {
@@ -319,7 +314,6 @@ impl BatchBuilder {
                 NULL_BYTES + HEADER_COUNT_BYTES + nullable_size(Some(name.as_bytes())) + len_size(len),
                 extra_header,
             ),
-            Fill::ValueAndHeaders => (0, None),
         };
         let extra_header = extra_header.map(|(name, value)| [Some(name.as_bytes()), Some(value)]);
         let framing_bytes = framing_bytes
@@ -336,7 +330,6 @@ impl BatchBuilder {
                 write_nullable(&mut writer, Some(name.as_bytes()));
                 writer.varint(len as i32);
             }
-            Fill::ValueAndHeaders => {}
         }
         fill(writer.next_bytes(len))?;
         // If the filled bytes are the value, the header count follows them: 0 or 1.
@@ -351,13 +344,6 @@ impl BatchBuilder {
         let len = writer.len();
         self.finish_record(len, offset_delta, timestamp);
         Ok(())
-    }
-
-    /// Returns the buffer and the range of its records section.
-    #[cfg(feature = "encryption")]
-    pub(crate) fn into_records(self) -> (Vec<u8>, Range<usize>) {
-        let end = self.end.max(BATCH_HEADER_BYTES.min(self.buffer.len()));
-        (self.buffer, BATCH_HEADER_BYTES.min(end)..end)
     }
 
     /// Adds the marker that ends a transaction.

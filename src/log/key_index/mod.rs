@@ -23,6 +23,7 @@ mod find;
 mod maintenance;
 mod memory;
 mod recent_matches;
+mod secret;
 mod tail;
 mod unread;
 
@@ -44,6 +45,7 @@ use files::{
     write_run,
 };
 use memory::BUILDERS;
+use secret::{new_hasher, stored_hasher};
 use tail::RecentEntries;
 use unread::UnreadRanges;
 
@@ -321,23 +323,27 @@ impl LoadedIndex {
         files.sort_by_key(|(range, _)| (range.start, std::cmp::Reverse(range.end)));
         // Choose the runs in the order of their offsets. Each must come after the previous one.
         let mut runs: Vec<Arc<Run>> = Vec::new();
+        let mut hasher = None;
         let unread = UnreadRanges::default();
         for (range, name) in files {
             let covered_to = runs.last().map_or(log_start, |run| run.head.to);
             let follows = range.end > covered_to && (runs.is_empty() || range.start >= covered_to);
             let opened =
-                if follows { open_usable_run(log, &name, checksum, runs.first(), &unread) } else { Ok(None) };
+                if follows { open_usable_run(log, &name, by, hasher.as_ref(), &unread) } else { Ok(None) };
             // The range is indexed again after any error, but the file is kept, because the error may be transient.
-            let Ok(run) = opened else { continue };
-            runs.extend(run.map(Arc::new));
+            let Ok(usable) = opened else { continue };
+            if let Some((run, its_hasher)) = usable {
+                runs.push(Arc::new(run));
+                hasher = Some(its_hasher);
+            }
             let is_used = runs.last().is_some_and(|run| run.head.name() == name);
             if !is_used && may_write_index(log) {
                 let _ = storage.remove_file(&log.dir.join(name));
             }
         }
-        let hasher = match runs.first() {
-            Some(run) => Hasher::new(run.head.secret),
-            None => Hasher::random()?,
+        let hasher = match hasher {
+            Some(hasher) => hasher,
+            None => new_hasher(log, by)?,
         };
         let end = runs.last().map_or(log_start, |run| run.head.to);
         let spec = Some(Arc::new(IndexSpec { by: by.clone(), checksum, hasher, unread }));
@@ -576,27 +582,30 @@ impl LoadedIndex {
     }
 }
 
-/// Opens the run in the file `name`. Returns `None` unless the run was made with the settings that have this checksum,
-/// uses the hash secret of `first_run`, and still matches the log. If only a part does, that gets another file.
+/// Opens the run in the file `name`, and returns it with its hasher. Returns `None` unless the run was made with the
+/// settings `by`, uses the hasher of the earlier runs, and still matches the log. If only a part does, that gets
+/// another file.
 ///
 /// A run also lists the records that could not be read when it was built. `take_over` adds these to `unread`, or
 /// rejects the run if they have become readable.
 fn open_usable_run(
     log: &Log,
     name: &str,
-    settings_checksum: u32,
-    first_run: Option<&Arc<Run>>,
+    by: &IndexedBy,
+    earlier_hasher: Option<&Hasher>,
     unread: &UnreadRanges,
-) -> Result<Option<Run>> {
+) -> Result<Option<(Run, Hasher)>> {
     let opened = as_hint(Run::open(log.env.storage.as_ref(), &log.dir, name)).map(Option::flatten);
     let Some(run) = unless_lost(opened)?.flatten() else {
         return Ok(None);
     };
-    let has_same_secret = first_run.is_none_or(|first_run| first_run.head.secret == run.head.secret);
-    if run.head.settings != settings_checksum || !has_same_secret {
+    let has_same_secret = earlier_hasher.is_none_or(|hasher| hasher.secret == run.head.secret);
+    if run.head.settings != by.checksum() || !has_same_secret {
         return Ok(None);
     }
-    Ok(trusted_part(log, run)?.filter(|run| unread.take_over(log, run)))
+    let Some(hasher) = stored_hasher(log, by, run.head.secret)? else { return Ok(None) };
+    let Some(run) = trusted_part(log, run)? else { return Ok(None) };
+    Ok(if unread.take_over(log, &run) { Some((run, hasher)) } else { None })
 }
 
 /// The index of a log. The first search creates it.

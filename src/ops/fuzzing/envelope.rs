@@ -23,11 +23,11 @@ pub fn envelope(data: &[u8]) {
     builder.push(0, None, Some(bytes.0), &[]).expect("a small record");
     let forged = builder.seal(Compression::None, None, &mut Vec::new()).expect("no compression");
     for batch in [&encrypted, &forged] {
-        let Ok(opened) = cipher.open(batch.header(), &batch.bytes()[BATCH_HEADER_BYTES..], 0..1) else {
-            continue;
-        };
-        let records = &opened.buffer[opened.records];
+        let stored = RecordIter::new(&batch.bytes()[BATCH_HEADER_BYTES..]).next().expect("it has a record");
+        let mut decryption = cipher.decryption().expect("it has a keyring");
+        let is_added = decryption.add(&stored, 0, 0, 0).is_ok();
+        let (records, _) = decryption.take();
         assert!(records.len() <= unpacked::limit() + data.len());
-        assert_eq!(RecordIter::new(records).count(), 1);
+        assert_eq!(RecordIter::new(&records).count(), usize::from(is_added));
     }
 }

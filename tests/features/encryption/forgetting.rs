@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use logstead::codec::Plain;
 use logstead::encryption::{Key, KeyLookup, Keyring, SubjectKeys};
-use logstead::events::{Append, Event, Events, Expected, Query};
+use logstead::events::{Append, Event, Events, Expected, Query, ViewConfig};
 use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::stream::{Builder, JoinWithin, Session, Sliding, Tumbling};
 use logstead::testing::SimDisk;
@@ -25,6 +26,53 @@ fn shop(disk: &SimDisk, keys: &SubjectKeys) -> (Store, Events) {
 
 fn kinds(events: &Events, query: &Query) -> Result<Vec<String>> {
     events.read(query, ..)?.map(|event| Ok(event?.kind().to_owned())).collect()
+}
+
+#[test]
+fn forgetting_many_subjects_at_once_takes_the_syncs_of_one() {
+    let syncs_for = |count: usize| {
+        let disk = SimDisk::new(1);
+        let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
+        let subjects = Vec::from_iter((0..200).map(|number| format!("s{number}")));
+        let ids = Vec::from_iter(
+            subjects.iter().map(|name| keys.key_for("t", Some(name.as_bytes())).unwrap().id()),
+        );
+        let syncs = || disk.counts().syncs + disk.counts().dir_syncs;
+        let before = syncs();
+        let with_repeats = subjects[..count].iter().map(String::as_str).chain(["s0", "never seen"]);
+        assert_eq!(keys.forget_all(with_repeats).unwrap(), count);
+        let used = syncs() - before;
+        let keys = SubjectKeys::open(&vault(&disk.crash(1), "/vault")).unwrap();
+        for (number, id) in ids.into_iter().enumerate() {
+            assert_eq!(matches!(keys.find(id).unwrap(), KeyLookup::Erased), number < count);
+        }
+        used
+    };
+    assert!(syncs_for(150) < 2 * syncs_for(1));
+}
+
+#[test]
+fn a_count_of_a_view_reads_no_rows_until_a_subject_is_forgotten() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let keys = SubjectKeys::open(&vault(&disk, "/vault"))?;
+    let (store, events) = shop(&disk, &keys);
+    for number in 0..100_u32 {
+        events.append(format!("s{number}"), 0, [Event::new("came", "")])?;
+    }
+    let view =
+        events.view_with("all", Query::all(), ViewConfig::<String, String>::new(Plain), |event, rows| {
+            Ok(rows.put(event.stream(), &event.kind().to_owned())?)
+        })?;
+    let by_kind = view.index_by(|_, kind| [kind.clone()]);
+    let counts = || -> Result<_> { Ok((view.rows().count()?, by_kind.rows().count()?)) };
+    let rows_read = || store.stats().topic("shop.view.all").unwrap().total().read.records;
+    assert_eq!(counts()?, (100, 100));
+    let before = rows_read();
+    assert_eq!(counts()?, (100, 100));
+    assert_eq!(rows_read(), before);
+    keys.forget("s7")?;
+    assert_eq!(counts()?, (99, 99));
+    Ok(())
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod aborted;
 mod dead_letters;
 mod erasure_model;
 mod forgetting;
+mod index;
 mod keys;
 mod passphrase;
 mod python;

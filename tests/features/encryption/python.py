@@ -36,18 +36,19 @@ class Envelopes:
 
     def cipher(self, head, offset, time, key):
         """Returns the cipher of a record, its nonce, and what is authenticated."""
-        cipher = AESGCM(derive(self.secret, head[9:25], b"logstead record key", 32))
+        cipher = AESGCM(derive(self.secret, head[9:13], b"logstead record key", 32))
         key = b"\0" if key is None else b"\1" + key
-        return cipher, struct.pack(">Iq", 0, offset), head[:9] + self.place + struct.pack(">q", time) + key
+        known = head[:9] + self.place + struct.pack(">q", time) + key + struct.pack(">q", offset)
+        return cipher, head[13:25], known
 
     def open(self, envelope, offset, time, key):
-        if envelope[:9] != b"\x10" + self.key_id:
+        if envelope[:9] != b"\x20" + self.key_id:
             sys.exit(f"offset {offset}: compressed, or encrypted with another key")
         cipher, nonce, known = self.cipher(envelope[:25], offset, time, key)
         return cipher.decrypt(nonce, envelope[25:], known)
 
     def seal(self, content, offset, time, key):
-        head = b"\x10" + self.key_id + os.urandom(16)
+        head = b"\x20" + self.key_id + os.urandom(16)
         cipher, nonce, known = self.cipher(head, offset, time, key)
         return head + cipher.encrypt(nonce, content, known)
 

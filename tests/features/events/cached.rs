@@ -209,7 +209,7 @@ fn after_a_kill_only_the_events_that_were_not_synced_are_indexed_again() -> Resu
         clock.advance(Duration::from_millis(200));
         store.maintain()?;
     }
-    let straddles = |name: &str| name.contains(&format!("keys-{:020}-{:020}", 0, 128));
+    let straddles = |name: &str| name.contains(&format!("keys-{:020}-{:020}", 64, 128));
     assert!(disk.files().iter().any(|file| straddles(&file.to_string_lossy())), "{:?}", disk.files());
 
     let killed = disk.kill();

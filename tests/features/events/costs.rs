@@ -61,6 +61,13 @@ pub(super) fn records_read<T>(store: &Store, topic: &str, work: impl FnOnce() ->
     work().map(|_| read() - before)
 }
 
+/// Returns the number of entries in the files of all indexes. The head of a file has its number.
+fn index_entries(disk: &SimDisk) -> u64 {
+    let files = disk.files().into_iter().filter(|file| file.to_string_lossy().contains("keys-"));
+    let count = |file| u32::from_le_bytes(disk.read_file(file).unwrap()[24..28].try_into().unwrap());
+    u64::from(files.map(count).sum::<u32>())
+}
+
 fn assert_no_trace(disk: &SimDisk, text: &str) {
     for file in disk.files() {
         assert!(
@@ -103,17 +110,12 @@ fn after_an_erasure_only_its_segment_is_indexed_again() {
             })
         };
         maintain()?;
-        let index_bytes = || {
-            let files = disk.files().into_iter().filter(|file| file.to_string_lossy().contains("keys-"));
-            files.map(|file| disk.read_file(file).unwrap().len()).sum::<usize>()
-        };
         let erased = [3, count / 2];
-        let before = index_bytes();
         let read = records_read(&store, "e", || {
             erased.iter().try_for_each(|n| events.erase([&*format!("s{n}")]))?;
             maintain()
         })?;
-        assert!(index_bytes() < before);
+        assert_eq!(index_entries(&disk), 2 * (count - 2), "each remaining event has two entries");
         store.close()?;
         let (_store, events) = open()?;
         for n in 0..count {
@@ -131,13 +133,11 @@ fn the_index_has_no_entry_of_an_erased_event_after_a_close_or_a_crash() -> Resul
         let store = options(disk).index_run_entries(32).open("/s")?;
         Events::open(&store, "e").map(|events| (store, events))
     };
-    // Each event has one entry. The head of a file has their number.
+    // Each event has an entry for its stream, and one for its kind.
     let close_and_check = |disk: &SimDisk, (store, events): (Store, Events)| {
         let left = (0..60).map(|n| events.version(&format!("s{n}"))).sum::<Result<u64>>()?;
         store.close()?;
-        let files = disk.files().into_iter().filter(|file| file.to_string_lossy().contains("keys-"));
-        let count = |file| u32::from_le_bytes(disk.read_file(file).unwrap()[24..28].try_into().unwrap());
-        assert_eq!(u64::from(files.map(count).sum::<u32>()), left);
+        assert_eq!(index_entries(disk), 2 * left);
         Ok::<_, Error>(left)
     };
     let disk = SimDisk::new(seed());

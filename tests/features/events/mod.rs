@@ -21,6 +21,7 @@ mod ordered;
 mod panics;
 mod parsing;
 mod process;
+mod queries;
 mod reading;
 mod refusals;
 mod releases;

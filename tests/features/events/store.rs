@@ -162,11 +162,12 @@ fn nothing_deletes_events() {
 #[test]
 fn an_event_store_opens_again_with_fewer_indexed_headers() {
     let (store, _) = new();
-    let with_kinds = || TopicConfig::default().index_headers(["type"]);
-    Events::open_with(&store, "kinds", with_kinds()).unwrap();
-    Events::open(&store, "kinds").unwrap();
-    Events::open_with(&store, "kinds", with_kinds()).unwrap();
-    assert!(Events::open_with(&store, "events", with_kinds()).is_err(), "the kinds are not indexed there");
+    let with_origins = || TopicConfig::default().index_headers(["origin"]);
+    Events::open_with(&store, "origins", with_origins()).unwrap();
+    Events::open(&store, "origins").unwrap();
+    Events::open_with(&store, "origins", with_origins()).unwrap();
+    assert!(Events::open_with(&store, "events", with_origins()).is_err(), "that header is not indexed there");
+    Events::open_with(&store, "events", TopicConfig::default().index_headers(["type"])).unwrap();
 }
 
 #[test]

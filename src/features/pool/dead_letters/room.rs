@@ -39,7 +39,7 @@ impl BufferRoom {
 
 /// Returns how many unread bytes a partition keeps for its groups, or `None` if it drops none because of their size.
 fn safe_bytes(topic: &Topic) -> Option<u64> {
-    let config = topic.config();
+    let config = topic.settings();
     let has_retention = config.get_retention().is_some() || config.get_retention_bytes().is_some();
     if !config.get_cleanup_policy().delete || !has_retention || config.get_hold_for().is_empty() {
         return None;
@@ -50,7 +50,7 @@ fn safe_bytes(topic: &Topic) -> Option<u64> {
 /// Returns how many bytes the slowest group of the hold has not read.
 fn unread_bytes(store: &Store, topic: &Topic, partition: i32) -> Result<u64> {
     let mut most = 0;
-    for group in topic.config().get_hold_for() {
+    for group in topic.settings().get_hold_for() {
         most = most.max(store.group(group).groups.unread_bytes(group, topic.name(), partition)?);
     }
     Ok(most)
@@ -58,7 +58,7 @@ fn unread_bytes(store: &Store, topic: &Topic, partition: i32) -> Result<u64> {
 
 fn no_room(topic: &Topic, partition: i32) -> Error {
     let path = topic.store_dir().join(format!("{}-{partition}", topic.name()));
-    let groups = topic.config().get_hold_for().join(" and the group ");
+    let groups = topic.settings().get_hold_for().join(" and the group ");
     let advice = format!(
         "it is a buffer, and more dead letters could make it drop unread records; send them back when the group \
          {groups} has committed more records"

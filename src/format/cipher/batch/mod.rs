@@ -1,26 +1,27 @@
 //! Encrypts and decrypts whole batches of one partition.
 
+mod decryption;
+
 use std::borrow::Cow;
-use std::ops::Range;
 
 use super::envelope::{self, Envelopes, OVERHEAD, Visible};
 use super::hashed::{ROW, is_hashed};
 use super::keyring::ask;
 #[cfg(feature = "events")]
 use super::prepared::Prepared;
-use super::{ERASED, Key, KeyId, KeyLookup, Keyring, Opened, SUBJECT, SharedKeyring, UsedKeys};
+use super::{ERASED, Key, KeyId, KeyLookup, SUBJECT, SharedKeyring};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::types::{Offset, TopicName, TopicRole};
 use crate::format::record::{
     BatchBuilder, BatchFields, BatchHeader, Compression, Fill, Header, Invalid, RawRecord, RecordIter,
     Sealed, check_records, compression, decompress, unpacked,
 };
+use decryption::{Opener, push_copy};
+
+pub(crate) use decryption::Decryption;
 
 /// The header that has the envelope of a record without a value.
 const SEALED: &str = "logstead-sealed";
-
-/// The encoded content of a record that is not decrypted: a null value (-1 as a varint) and no headers.
-const EMPTY: &[u8] = &[1, 0];
 
 /// How many buffers of encrypted batches a store keeps for later ones, and up to which size.
 const BUFFERS_MAX: usize = 16;
@@ -34,6 +35,8 @@ pub(crate) struct LogCipher {
     partition: i32,
     is_changelog: bool,
     is_view: bool,
+    /// It is chosen for each open of the log, so that logs with the same key rarely share a derived key.
+    first_salt: u32,
 }
 
 /// The key for each record of some batches.
@@ -49,7 +52,15 @@ impl LogCipher {
     pub(crate) fn new(keyring: &SharedKeyring, topic: &TopicName, partition: i32) -> LogCipher {
         let is_changelog = TopicRole::Changelog.fits(topic.as_str());
         let is_view = TopicRole::View.fits(topic.as_str());
-        LogCipher { keyring: keyring.clone(), topic: topic.clone(), partition, is_changelog, is_view }
+        let first_salt = fastrand::u32(..);
+        LogCipher {
+            keyring: keyring.clone(),
+            topic: topic.clone(),
+            partition,
+            is_changelog,
+            is_view,
+            first_salt,
+        }
     }
 
     /// Asks the keyring for the key of a new record. That can be slow, so no lock should be held.
@@ -62,6 +73,14 @@ impl LogCipher {
     pub(crate) fn find(&self, id: KeyId) -> Result<KeyLookup> {
         let keyring = self.keyring.get(self.topic.as_str())?;
         ask(|| keyring.find(id))
+    }
+
+    /// Returns the secret with which an index hashes headers, or `None` if the keyring has no key with this id.
+    pub(crate) fn index_secret(&self, id: [u8; 8], salt: &[u8]) -> Result<Option<[u8; 16]>> {
+        Ok(match self.find(KeyId(id))? {
+            KeyLookup::Key(key) if key.id() == KeyId(id) => Some(key.for_index(salt)),
+            _ => None,
+        })
     }
 
     /// Returns an error if the store has no keyring.
@@ -165,7 +184,7 @@ impl LogCipher {
     pub(crate) fn seal(&self, batches: &[Sealed], keys: &Chosen, from: Offset) -> Result<Vec<Sealed>> {
         let mut envelopes = self.envelopes();
         let mut keys = keys.0.iter();
-        // The base offset that the next batch will get. The offset of a record is its nonce.
+        // The base offset that the next batch will get. An envelope is bound to its offset.
         let mut next_base_offset = from;
         let mut sealed = Vec::with_capacity(batches.len());
         for batch in batches {
@@ -208,53 +227,7 @@ impl LogCipher {
     }
 
     fn envelopes(&self) -> Envelopes<'_> {
-        Envelopes::new(self.topic.as_str(), self.partition, &self.keyring.derived)
-    }
-
-    /// Decrypts the records of a batch whose offsets are in `needed`. All other records are returned without value and
-    /// headers, and so are erased records and those from the first failure on.
-    pub(crate) fn open(&self, header: &BatchHeader, records: &[u8], needed: Range<Offset>) -> Result<Opened> {
-        let mut opener = self.opener()?;
-        let mut builder = BatchBuilder::new(records.len());
-        // The builder must keep the timestamp deltas as they are, so it needs the batch's base timestamp. It takes a
-        // delete horizon as its base timestamp, so that field is used to pass it.
-        builder.set_fields(BatchFields {
-            delete_horizon: Some(header.base_timestamp),
-            ..BatchFields::default()
-        });
-        // The count of deletions is read before any key is looked up, so that a reader can tell from a changed count
-        // that a key it has used may be gone.
-        let deletions = if needed.is_empty() { None } else { self.keyring.deletions()? };
-        let mut keys = UsedKeys { deletions, ..UsedKeys::default() };
-        let mut failed = None;
-        for record in RecordIter::new(records) {
-            let offset = header.base_offset + Offset::from(record.offset_delta);
-            // The builder refuses a timestamp below -1, which only a forged record can have.
-            let timestamp = header.base_timestamp.wrapping_add(record.timestamp_delta).max(-1);
-            let fields = (record.offset_delta, timestamp, record.key);
-            if needed.contains(&offset) && failed.is_none() {
-                // On success `open` has added the record to the builder.
-                match opener.open(header, offset, &record, (fields, &mut builder)) {
-                    Ok(Some(KeyId(id))) => {
-                        if keys.ids.last().is_none_or(|(_, last)| *last != id) {
-                            keys.ids.push((record.offset_delta, id));
-                        }
-                        continue;
-                    }
-                    Ok(None) => keys.erased.push(record.offset_delta),
-                    Err(error) => failed = Some((offset, error)),
-                }
-            }
-            // The record is not needed, is erased, or could not be decrypted.
-            builder.push_filled(fields, Fill::ValueAndHeaders, EMPTY.len(), |into| -> Result<()> {
-                into.copy_from_slice(EMPTY);
-                Ok(())
-            })?;
-        }
-        let (buffer, range) = builder.into_records();
-        // The decrypted bytes were copied in without being parsed, so check the structure of the records.
-        check_records(header, buffer.get(range.clone()).unwrap_or_default())?;
-        Ok(Opened { buffer, records: range, keys, failed })
+        Envelopes::new(self.topic.as_str(), self.partition, self.first_salt, &self.keyring.derived)
     }
 
     /// Re-encrypts the records of a batch whose key differs from the one that a new record would get. Returns `None` if
@@ -263,7 +236,7 @@ impl LogCipher {
         if header.is_control() {
             return Ok(None);
         }
-        let mut opener = self.opener()?;
+        let mut opener = Opener::new(self)?;
         let mut is_up_to_date = true;
         let mut envelopes = self.envelopes();
         let mut builder = BatchBuilder::new(records.len());
@@ -278,16 +251,14 @@ impl LogCipher {
                 let old_key_id = envelope.key;
                 let codec = envelope.codec;
                 content.resize(envelope.content_size(), 0);
-                opener.decrypt(header, offset, &record, envelope, &mut content)?;
+                let visible = Visible { offset, timestamp, key: record.key };
+                opener.decrypt(visible, envelope, &mut content)?;
                 let new_key = self.new_key(header, &record, codec, &content)?;
                 // Re-encrypt if the key differs and the old key still exists. The old key is looked up again, because
                 // it may have been deleted since the decryption, and an erased record must not become readable with a
                 // new key.
-                if new_key.id() != old_key_id
-                    && !matches!(ask(|| opener.keyring.find(old_key_id))?, KeyLookup::Erased)
-                {
+                if new_key.id() != old_key_id && !matches!(self.find(old_key_id)?, KeyLookup::Erased) {
                     is_up_to_date = false;
-                    let visible = Visible { offset, timestamp, key: record.key };
                     let outer_fields =
                         (record.offset_delta, record.value.is_some(), self.visible_subject(&record));
                     push_envelope(&mut builder, outer_fields, content.len(), visible, |into| {
@@ -327,19 +298,9 @@ impl LogCipher {
             Compression::None => Cow::Borrowed(content),
             codec => Cow::Owned(compression::decompress(codec, content, unpacked::limit())?),
         };
-        let mut builder = BatchBuilder::new(content.len());
-        // The offset delta and the timestamp do not matter for the encryption key, so both are 0.
-        builder.push_filled(
-            (0, 0, stored.key),
-            Fill::ValueAndHeaders,
-            content.len(),
-            |into| -> Result<()> {
-                into.copy_from_slice(&content);
-                Ok(())
-            },
-        )?;
-        let (buffer, range) = builder.into_records();
-        let record = RecordIter::new(buffer.get(range).unwrap_or_default()).next();
+        let mut plain = Vec::new();
+        push_copy(&mut plain, stored, &content)?;
+        let record = RecordIter::new(&plain).next();
         let offset = header.base_offset + Offset::from(stored.offset_delta);
         self.key_of(&record.ok_or_else(|| self.forged(offset))?)
     }
@@ -361,15 +322,6 @@ impl LogCipher {
             })
         })?;
         Ok(builder.seal(Compression::None, None, &mut Vec::new())?)
-    }
-
-    fn opener(&self) -> Result<Opener<'_>> {
-        Ok(Opener {
-            cipher: self,
-            keyring: self.keyring.get(self.topic.as_str())?,
-            envelopes: self.envelopes(),
-            last_lookup: None,
-        })
     }
 
     fn forged(&self, offset: Offset) -> Error {
@@ -409,128 +361,6 @@ fn prepared_key(record: &RawRecord<'_>) -> Option<Key> {
     }
     #[cfg(not(feature = "events"))]
     None
-}
-
-/// Decrypts one record after the other, and caches the last lookup of a key.
-struct Opener<'c> {
-    cipher: &'c LogCipher,
-    keyring: &'c dyn Keyring,
-    envelopes: Envelopes<'c>,
-    last_lookup: Option<(KeyId, KeyLookup)>,
-}
-
-/// The envelope of a record. Its key is the one that the [`Opener`] has looked up last.
-struct Envelope<'r> {
-    key: KeyId,
-    codec: Compression,
-    bytes: &'r [u8],
-}
-
-impl Envelope<'_> {
-    /// Returns the size of the content, which may be compressed.
-    fn content_size(&self) -> usize {
-        self.bytes.len() - OVERHEAD
-    }
-}
-
-impl Opener<'_> {
-    /// Adds the decrypted record to the builder `into`, and returns the id of its encryption key. `fields` are the
-    /// record's offset delta, timestamp and record key. Adds nothing and returns `None` if the encryption key was
-    /// deleted.
-    fn open(
-        &mut self,
-        header: &BatchHeader,
-        offset: Offset,
-        record: &RawRecord<'_>,
-        (fields, into): ((i32, i64, Option<&[u8]>), &mut BatchBuilder),
-    ) -> Result<Option<KeyId>> {
-        let Some(envelope) = self.find_envelope(offset, record)? else { return Ok(None) };
-        // Whether the stored record has a value is not authenticated. So check that it is a tombstone exactly if its
-        // content has a null value.
-        let forged = || self.cipher.forged(offset);
-        let check_tombstone = |content: &[u8]| {
-            // The content begins with the length of the value. `EMPTY` is a content with a null value, so it begins
-            // with the byte for null.
-            let has_null_value = content.first() == EMPTY.first();
-            if has_null_value == record.value.is_none() { Ok(()) } else { Err(forged()) }
-        };
-        let key = envelope.key;
-        let codec = envelope.codec;
-        let size = envelope.content_size();
-        if codec == Compression::None {
-            into.push_filled(fields, Fill::ValueAndHeaders, size, |into| {
-                self.decrypt(header, offset, record, envelope, into)?;
-                check_tombstone(into)
-            })?;
-        } else {
-            let mut compressed = vec![0; size];
-            self.decrypt(header, offset, record, envelope, &mut compressed)?;
-            // The limit is for the whole batch, so the records before this one count too.
-            let size_limit = unpacked::limit().saturating_sub(into.bytes());
-            let content = compression::decompress(codec, &compressed, size_limit)?;
-            check_tombstone(&content)?;
-            into.push_filled(fields, Fill::ValueAndHeaders, content.len(), |into| -> Result<()> {
-                into.copy_from_slice(&content);
-                Ok(())
-            })?;
-        }
-        Ok(Some(key))
-    }
-
-    /// Finds the envelope of a record, which is its encrypted value and headers, and looks up the encryption key that
-    /// it names. Returns `None` if the record counts as erased, and an error if the key is unknown or the record is
-    /// forged.
-    #[inline]
-    fn find_envelope<'r>(&mut self, offset: Offset, record: &RawRecord<'r>) -> Result<Option<Envelope<'r>>> {
-        let forged = || self.cipher.forged(offset);
-        let bytes = envelope_of(record).ok_or_else(forged)?;
-        let (id, codec) = envelope::parse_head(bytes).ok_or_else(forged)?;
-        // Ask the keyring only if the key differs from that of the previous record.
-        if self.last_lookup.as_ref().is_none_or(|(last_id, _)| *last_id != id) {
-            self.last_lookup = Some((id, ask(|| self.keyring.find(id))?));
-        }
-        // The subject is the owner of the key. For a missing key, the keyring is asked whether this subject's record
-        // really counts as erased.
-        let subject = || self.cipher.named_subject(record).or(record.key);
-        let is_erased = || ask(|| self.keyring.is_erased(id, self.cipher.topic.as_str(), subject()));
-        let not_found = || {
-            let topic = self.cipher.topic.to_string();
-            let partition = self.cipher.partition;
-            Error::from(ErrorKind::KeyNotFound { topic, partition, offset, key: id.to_string() })
-        };
-        let has_subjects = self.cipher.has_subjects(record.key);
-        match &self.last_lookup {
-            Some((_, KeyLookup::Key(key))) if key.id() == id => Ok(Some(Envelope { key: id, codec, bytes })),
-            // The header that names the subject can itself be encrypted. So the keyring cannot be asked about the
-            // subject, and a deleted key always means that the record is erased.
-            Some((_, KeyLookup::Erased)) if has_subjects => Ok(None),
-            Some((_, KeyLookup::Unknown)) if has_subjects && is_hashed(record.key) => Err(not_found()),
-            Some((_, KeyLookup::Erased | KeyLookup::Unknown)) if is_erased()? => Ok(None),
-            // The keyring says that the deleted key was never used for this subject.
-            Some((_, KeyLookup::Erased)) => Err(forged()),
-            _ => Err(not_found()),
-        }
-    }
-
-    /// Decrypts the content, which may be compressed, into a slice of its size.
-    #[inline]
-    fn decrypt(
-        &mut self,
-        header: &BatchHeader,
-        offset: Offset,
-        record: &RawRecord<'_>,
-        envelope: Envelope<'_>,
-        into: &mut [u8],
-    ) -> Result<()> {
-        let timestamp = header.timestamp(record.timestamp_delta);
-        let visible = Visible { offset, timestamp, key: record.key };
-        let key = match &self.last_lookup {
-            Some((id, KeyLookup::Key(key))) if *id == envelope.key => key,
-            _ => return Err(self.cipher.forged(offset)),
-        };
-        let opened = self.envelopes.open(key, visible, envelope.bytes, into);
-        opened.map_err(|_| self.cipher.forged(offset))
-    }
 }
 
 /// Adds the encrypted records of a batch to `builder`, for an append at `base_offset`. The content of each record is
