@@ -10,7 +10,8 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use crate::figures::{Figures, median, short};
 use crate::tables::{
-    APPEND, REPLAY, Row, SCAN, SEND, SYNCED_APPEND_1, SYNCED_APPEND_8, SYNCED_SEND_1, SYNCED_SEND_8,
+    APPEND, REPLAY, Row, SCAN, SEND, SENT_TOGETHER, SYNCED_APPEND_1, SYNCED_APPEND_8, SYNCED_SEND_1,
+    SYNCED_SEND_8,
 };
 
 const FILE: &str = "chart.svg";
@@ -24,7 +25,10 @@ struct Panel {
 
 const PANELS: [Panel; 6] = [
     Panel { title: "Batches of 100, into process memory", calls: &[("Producer::send", SEND)] },
-    Panel { title: "Batches of 100, into the page cache", calls: &[("Partition::append", APPEND)] },
+    Panel {
+        title: "Batches of 100, into the page cache",
+        calls: &[("Producer::send_all", SENT_TOGETHER), ("Partition::append", APPEND)],
+    },
     Panel {
         title: "Synced appends, 1 thread",
         calls: &[("Producer::send", SYNCED_SEND_1), ("Partition::append", SYNCED_APPEND_1)],

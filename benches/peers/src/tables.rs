@@ -7,6 +7,8 @@ use crate::logs::peer::{self, Place};
 const OURS: &str = "logstead";
 /// This side calls `Partition::append`.
 const PARTITION: &str = "logstead-partition";
+/// This side calls `Producer::send_all`, which returns when the records are in the page cache.
+const SEND_ALL: &str = "logstead-send-all";
 /// This side shows what the machine can do, and is no peer.
 const PLAIN_FILE: &str = "plain file";
 /// This peer keeps all records in the memory of its process, and reads no file.
@@ -143,7 +145,10 @@ const fn read(what: &'static str, figure: &'static str) -> Row {
 }
 
 // The rows that the summary or the chart has too.
-pub const SEND: Row = buffered("`Producer::send` of 100 records, into process memory", "append-100");
+pub const SEND: Row =
+    buffered("a loop of `Producer::send` for 100 records, into process memory", "append-100");
+pub const SENT_TOGETHER: Row =
+    written("`Producer::send_all` of 100 records, into the page cache", "append-100").of(SEND_ALL);
 pub const APPEND: Row = written("`Partition::append` of 100 records, into the page cache", "append-100");
 pub const SYNCED_SEND_1: Row = row("`Producer::send` and `wait`, 1 thread", "durable-1", "/s", LOGS);
 pub const SYNCED_SEND_8: Row = row("`Producer::send` and `wait`, 8 threads", "durable-8", "/s", LOGS);
@@ -158,6 +163,7 @@ pub const WORST_LOSS: Row = row("the same after a kill", "open-killed", "ms", LO
 
 pub const SUMMARY: &[Row] = &[
     SEND,
+    SENT_TOGETHER,
     APPEND,
     SYNCED_SEND_1.named("`Producer::send`, synced, 1 thread"),
     SYNCED_APPEND_1.named("`Partition::append`, synced, 1 thread"),
@@ -176,6 +182,8 @@ pub const TABLES: &[Table] = &[
         SEND,
         buffered("the same, 1 KiB", "append-1024"),
         buffered("`Producer::send` of one record, into process memory", "append-single"),
+        SENT_TOGETHER,
+        written("the same, 1 KiB", "append-1024").of(SEND_ALL),
         APPEND,
         written("the same, 1 KiB", "append-1024"),
         written("`Partition::append` of one record, into the page cache", "append-single"),

@@ -13,17 +13,27 @@ const TOPIC: &str = "t";
 
 struct Ours {
     producer: Option<Producer>,
+    /// Whether the producer gets a batch with one call.
+    sends_all: bool,
     partition: Partition,
     topic: Topic,
     store: Store,
 }
 
 pub fn producer(dir: &Path, mode: Mode) -> Box<dyn Peer> {
+    Box::new(with_producer(dir, mode))
+}
+
+pub fn send_all(dir: &Path, mode: Mode) -> Box<dyn Peer> {
+    Box::new(Ours { sends_all: true, ..with_producer(dir, mode) })
+}
+
+fn with_producer(dir: &Path, mode: Mode) -> Ours {
     let mut ours = open(dir, mode);
     let acks = if mode == Mode::Durable { Acks::All } else { Acks::Leader };
     let config = ProducerConfig::default().acks(acks).compression(Compression::None);
     ours.producer = Some(ours.store.producer_with(config).unwrap());
-    Box::new(ours)
+    ours
 }
 
 pub fn partition(dir: &Path, mode: Mode) -> Box<dyn Peer> {
@@ -37,21 +47,20 @@ fn open(dir: &Path, mode: Mode) -> Ours {
         store.create_topic(TOPIC, TopicConfig::default().durability(durability)).unwrap()
     });
     let partition = topic.partition(0).unwrap();
-    Ours { producer: None, partition, topic, store }
+    Ours { producer: None, sends_all: false, partition, topic, store }
 }
 
 impl Peer for Ours {
     fn append(&self, batch: &[&[u8]]) {
+        let records = batch.iter().map(|value| Record::to(&self.topic).value(*value));
         match &self.producer {
+            Some(producer) if self.sends_all => drop(producer.send_all(records).unwrap()),
             Some(producer) => {
-                for value in batch {
-                    producer.send(Record::to(&self.topic).value(*value)).unwrap();
+                for record in records {
+                    producer.send(record).unwrap();
                 }
             }
-            None => {
-                let records = batch.iter().map(|value| Record::to(&self.topic).value(*value));
-                self.partition.append(records, None, Acks::Leader).unwrap();
-            }
+            None => drop(self.partition.append(records, None, Acks::Leader).unwrap()),
         }
     }
 
@@ -103,7 +112,7 @@ impl Peer for Ours {
     }
 
     fn close(self: Box<Self>) {
-        let Ours { producer, partition, topic, store } = *self;
+        let Ours { producer, partition, topic, store, .. } = *self;
         drop((producer, partition, topic));
         store.close().unwrap();
     }

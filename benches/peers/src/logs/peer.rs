@@ -102,6 +102,16 @@ pub fn all() -> Vec<About> {
             can: ALL,
         },
         About {
+            name: "logstead-send-all",
+            open: ours::send_all,
+            checksum: "CRC-32C per batch, checked on read",
+            place: Place::PageCache,
+            relaxed: "page cache, one write per call and partition",
+            durable: "fdatasync, grouped",
+            index: "sparse, 4 KiB",
+            can: Can { durable: ONLY_APPENDS, scan: ONLY_APPENDS, get: ONLY_APPENDS, follow: ONLY_APPENDS },
+        },
+        About {
             name: "logstead-partition",
             open: ours::partition,
             checksum: "CRC-32C per batch, checked on read",
