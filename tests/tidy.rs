@@ -139,9 +139,9 @@ fn check(path: &str, text: &str) -> Vec<String> {
     unfinished(&code, &mut say);
     commented_out(text, &mut say);
     let tests = if test_file { code.clone() } else { only_tests(&code, &shipped) };
-    // Benchmarks may sleep until the machine is idle. The sources of the programs are not tests.
-    let may_sleep =
-        path.starts_with("benches/") || (path.starts_with("examples/programs/") && path.contains("/src/"));
+    // Benchmarks may sleep until the machine is idle. The recipes and the sources of the programs are not tests.
+    let is_program = path.starts_with("examples/programs/") && path.contains("/src/");
+    let may_sleep = path.starts_with("benches/") || path.starts_with("examples/recipes/") || is_program;
     for line in lines_with(&tests, "thread::sleep").into_iter().filter(|_| !may_sleep) {
         say(line, "a test sleeps: wait for an event or move a ManualClock".into());
     }

@@ -1,8 +1,8 @@
-//! The table of the guide has the rows of a `BTreeMap`, through restarts and power cuts, in a store that is often full.
+//! The table of the recipe has the rows of a `BTreeMap`, through restarts and power cuts, in a store that is often full.
 
-#![allow(dead_code, reason = "the program comes with its `main`, which runs as a doc test")]
+#![allow(dead_code, reason = "the program comes with its `main`, which `tests/features` runs")]
 
-include_guide::program!("docs/cookbook.md", "struct Table");
+include_guide::recipe!(sorted_table);
 
 use std::time::Duration;
 

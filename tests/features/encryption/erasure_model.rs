@@ -150,16 +150,16 @@ fn the_model_takes_the_steps_of_the_guide() {
     assert_eq!(Vec::from_iter(calls), STEPS);
 }
 
-#[allow(dead_code, reason = "the program comes with its `main`, which runs as a doc test")]
+#[allow(dead_code, reason = "the program comes with its `main`, which `guides::recipes` runs")]
 mod usual_case {
-    include_guide::program!("docs/erasing.md", "fn open_names");
+    include_guide::recipe!(erase_customer);
 
     use logstead::testing::SimDisk;
 
     use super::files_with;
 
     #[test]
-    fn the_program_of_the_guide_leaves_the_name_in_no_file() {
+    fn the_recipe_leaves_the_name_in_no_file() {
         let disk = SimDisk::new(crate::common::seed());
         let store = Store::options().disk(&disk).open("/data").unwrap();
         let events = Events::open(&store, "shop").unwrap();

@@ -162,7 +162,7 @@ pub(super) mod view {
 }
 
 pub(super) mod emails {
-    include_guide::program!("docs/events.md", "fn write_emails");
+    include_guide::recipe!(emails);
 
     use crate::guides::site::{Outcome, Program, Site, Started};
 
@@ -205,7 +205,7 @@ pub(super) mod emails {
 }
 
 pub(super) mod thanks {
-    include_guide::program!("docs/events.md", "async fn thank_customers");
+    include_guide::recipe!(async_subscription);
 
     use std::pin::Pin;
 

@@ -72,7 +72,7 @@ pub(super) mod readme {
 }
 
 pub(super) mod import {
-    include_guide::program!("docs/transactions.md", "fn import");
+    include_guide::recipe!(import);
 
     use crate::guides::site::{Outcome, Program, Site, Started, piece_of};
 
@@ -119,11 +119,9 @@ pub(super) mod import {
 }
 
 pub(super) mod outbox {
-    include_guide::program!("docs/cookbook.md", "trait Database");
+    include_guide::recipe!(outbox);
 
     use std::collections::BTreeMap;
-
-    use logstead::TopicConfig;
 
     use crate::guides::site::{Outcome, Program, Site, Started, piece_of};
 
@@ -237,7 +235,7 @@ pub(super) mod outbox {
         crate::common::manual(&clock).disk(&logstead::testing::SimDisk::new(1)).open("/data").unwrap()
     }
 
-    /// Checks that the program refuses to work, and does what the guide tells an operator.
+    /// Checks that the program refuses to work, and does what the recipe tells an operator.
     #[track_caller]
     fn mend(database: &mut Tables, store: &Store) {
         let rows = database.outbox.len();
@@ -302,7 +300,7 @@ pub(super) mod outbox {
 }
 
 pub(super) mod table {
-    include_guide::program!("docs/cookbook.md", "struct Table");
+    include_guide::recipe!(sorted_table);
 
     use std::time::Duration;
 

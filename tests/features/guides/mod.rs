@@ -1,9 +1,9 @@
-//! The text of the guides' programs, run through bad days. Each piece of work must take effect, or be given up visibly
+//! The programs of the guides and the recipes, run through bad days. Each piece of work must take effect, or be given up visibly
 //! if it is invalid, without an operator.
 //!
 //! `site` has what the test supplies, and `days` what happens. The other files connect the programs to them.
 
-#![allow(dead_code, reason = "the programs come with their `main`, which runs as a doc test")]
+#![allow(dead_code, reason = "the programs come with their `main`, which runs as a doc test or in `recipes`")]
 
 mod days;
 mod events;
@@ -12,8 +12,8 @@ mod paid_orders;
 mod pools;
 mod process_loop;
 mod process_manager;
+mod recipes;
 mod reminders;
-mod second_start;
 mod site;
 
 use days::Day::{self, BadRecord, Outage, Restore, SlowWork};

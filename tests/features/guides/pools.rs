@@ -20,7 +20,7 @@ fn until(is_so: impl Fn() -> bool) {
 }
 
 pub(super) mod uploads {
-    include_guide::program!("docs/cookbook.md", "fn start_uploads");
+    include_guide::recipe!(upload_buffer);
 
     use std::collections::BTreeSet;
     use std::sync::atomic::{AtomicU16, Ordering};
@@ -135,7 +135,7 @@ pub(super) mod uploads {
 }
 
 pub(super) mod job_queue {
-    include_guide::program!("docs/cookbook.md", "fn start_workers(store");
+    include_guide::recipe!(job_queue);
 
     use crate::guides::site::{Outcome, Program, Site, Started, unreachable_server};
 
@@ -169,7 +169,7 @@ pub(super) mod job_queue {
 }
 
 pub(super) mod job_book {
-    include_guide::program!("docs/cookbook.md", "struct JobBook");
+    include_guide::recipe!(jobs_with_ids);
 
     use crate::guides::site::{Outcome, Program, Site, Started, Trouble, piece_of};
 
@@ -241,7 +241,7 @@ pub(super) mod job_book {
 }
 
 pub(super) mod reports {
-    include_guide::program!("docs/cookbook.md", "fn start_reports");
+    include_guide::recipe!(repeating_job);
 
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
@@ -321,7 +321,7 @@ pub(super) mod reports {
 }
 
 pub(super) mod on_tokio {
-    include_guide::program!("docs/cookbook.md", "async fn bill");
+    include_guide::recipe!(tokio_service);
 
     use crate::guides::site::{Outcome, Program, Site, Started, Trouble, piece_of};
 

@@ -1,7 +1,7 @@
-//! The process managers of the guide. A piece is an order for an article of its own, so its two streams have a known
+//! The process managers of the recipe. A piece is an order for an article of its own, so its two streams have a known
 //! history.
 
-include_guide::program!("docs/process-managers.md", "struct Shop");
+include_guide::recipe!(order_saga);
 
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
-//! The job queue and the event store of `docs/running.md`, with the settings there, in 64 MiB.
+//! The job queue and the event store of `examples/recipes/small_memory.rs`, with the settings there, in 64 MiB.
 
-#![allow(dead_code, reason = "the program comes with its `main`, which runs as a doc test")]
+#![allow(dead_code, reason = "the program comes with its `main`, which `tests/features` runs")]
 
-include_guide::program!("docs/running.md", "fn open_small_store");
+include_guide::recipe!(small_memory);
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

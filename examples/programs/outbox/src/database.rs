@@ -82,7 +82,7 @@ impl Database {
         if end > relayed_to || end != first_missing {
             let why = format!(
                 "the log ends at {end}, which does not fit the outbox; restore the store and the database from the same \
-                 time, or follow \"After a restore\" in docs/cookbook.md and run \"outbox DIR continue\""
+                 time, or follow \"After a restore\" in examples/recipes/outbox.rs and run \"outbox DIR continue\""
             );
             return Err(why.into());
         }

@@ -1,7 +1,7 @@
 //! A service that takes orders and writes one invoice for each, whenever it is stopped or killed.
 //!
 //! `outbox DIR COUNT` takes orders until its database has COUNT of them, and ends when all have their invoices.
-//! Ctrl-C and SIGTERM stop it earlier. `docs/cookbook.md` explains the pattern.
+//! Ctrl-C and SIGTERM stop it earlier. `examples/recipes/outbox.rs` explains the pattern.
 //!
 //! After a restore of the store or the database alone, it refuses to work until you run `outbox DIR continue`.
 
