@@ -17,6 +17,10 @@ impl Partition {
     /// The record can be a tombstone, which has no value. Everything that was committed before the call is found,
     /// also behind a transaction that is still open. See [`guide::keys`](crate::guide::keys).
     ///
+    /// With `IsolationLevel::ReadUncommitted`, the search also returns the records of open and aborted transactions. It
+    /// returns an error if the key might be in a corrupt record. A read-only store keeps the index entries that the
+    /// writer has not saved in memory, up to `StoreOptions::index_memory_bytes`.
+    ///
     /// ```
     /// use logstead::{Acks, Record, Store, TopicConfig};
     ///
@@ -135,6 +139,10 @@ impl Topic {
     /// If the topic has got more partitions, this also searches those to which the key belonged before. For records
     /// that a producer put into another partition, use [`Partition::last_of`]. Records of aborted transactions are left
     /// out, and [`Topic::isolation_level`] decides about those of open ones.
+    ///
+    /// Deletions treat each partition alone, so after the newest record of a key is deleted, this can return an older
+    /// one from the key's former partition. If a sender still writes the key there, the records are ordered by their
+    /// timestamps. If a broker has added the partitions, those in the key's current partition count as the newest.
     ///
     /// ```
     /// # use logstead::{Record, Store, TopicConfig};

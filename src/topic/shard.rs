@@ -16,6 +16,9 @@ impl Partition {
     /// records at once and durably, call
     /// [`Store::delete_records`](crate::Store::delete_records). An offset below an earlier one changes nothing.
     ///
+    /// A closed segment is deleted about a second after all its records are released, and the active one within five
+    /// minutes. Near a size limit, the next append deletes it.
+    ///
     /// ```
     /// # use logstead::{Acks, Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;

@@ -178,6 +178,8 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
 
     /// Decodes the records of this topic among those of a poll or a read. After an error it continues with the next
     /// record. Records whose encryption key was forgotten are left out, unless the values are optional.
+    ///
+    /// The records of other topics are left unseen, so `Consumer::commit` does not cover them unless you read them too.
     pub fn read<'a>(&'a self, records: &'a Records) -> impl Iterator<Item = Result<TypedRecord<'a, K, V>>> {
         let own = records.by_partition().filter(|(topic, ..)| *topic == self.name());
         own.flat_map(|(.., records)| records)

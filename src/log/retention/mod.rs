@@ -26,6 +26,8 @@ use crate::log::age::AgeTime;
 /// [`Store::maintain`](crate::Store::maintain), or an append that found the store full. It must not wait for the store.
 ///
 /// The store notices within 15 seconds that a group no longer holds a segment.
+///
+/// If it returns `None` for a partition, the store uses the group's committed offset.
 pub trait GroupPositions: Send + Sync {
     /// Returns the offset after the last record that the group has finally processed. `None` means that the
     /// program has no position for the group, so that its commits in the store count. If it has none either, and after

@@ -38,6 +38,9 @@ impl StoreOptions {
     /// The store then has the folder `logstead-inbox`, and the thread `logstead-inbox` carries out the requests in it.
     /// With [`Maintenance::Manual`](crate::admin::Maintenance::Manual), [`Store::maintain`] does that. Whoever can
     /// write to the folder can make any request; see [`StoreOptions::file_mode`].
+    ///
+    /// To admit the store's Unix group, use the mode `0o660`. To admit one further account on Linux, set no mode, stop
+    /// the program, and run `setfacl -R -m u:NAME:rwX DIR`.
     #[must_use]
     pub fn inbox(mut self, on: bool) -> Self {
         self.inbox = if on { InboxRole::Server(start) } else { InboxRole::None };

@@ -2,6 +2,24 @@
 //!
 //! Pass a [`Bucket`] to `Store::archive_to` or `Archive::new`. The storage must support conditional writes
 //! (`If-None-Match`). An archiver refuses it otherwise.
+//!
+//! The program of this crate has the commands of `logstead` for archives, and takes `s3://bucket/prefix` in place of a
+//! directory.
+//!
+//! # The bucket
+//!
+//! An archiver needs the permissions `s3:GetObject`, `s3:PutObject` and `s3:DeleteObject` for the objects, and
+//! `s3:ListBucket` for the bucket. A bucket with a default retention of Object Lock refuses puts without a checksum, so
+//! set `AWS_CHECKSUM_ALGORITHM=sha256` for it. Such a bucket keeps erased data until that retention ends. Neither the
+//! permissions nor Object Lock were tested with AWS.
+//!
+//! Give the bucket no rule that expires current objects, or moves them to a class that must be restored before a read.
+//! An object with records is sent once, and is needed as long as the store has these records. In a bucket with
+//! versioning, add rules that expire old versions and delete markers, because nearly every round is deleted after an
+//! hour, and the markers make listings slow.
+//!
+//! Requests are billed. A round with small changes is one put and two gets, and an idle one is at most one get. So a
+//! store that changes every second makes 2.6 million puts a month. Raise `ArchiveConfig::interval` to pay less.
 
 use std::io;
 use std::ops::Range;

@@ -22,6 +22,15 @@ impl TopicConfig {
     /// [`Partition::last_of`](crate::Partition::last_of) and [`Partition::of_key`](crate::Partition::of_key).
     /// Default `false`. [`guide::keys`](crate::guide::keys) explains what the index costs.
     ///
+    /// You can switch the index on for a topic that has records, and the first search then waits until they are
+    /// indexed. The index is only a hint: each record is compared with the key, and missing or corrupt index files are
+    /// rebuilt.
+    ///
+    /// Each key and each indexed header takes 12 to 14 bytes on disk. Indexing a large backlog takes up to 32 MiB of
+    /// memory beyond `StoreOptions::index_memory_bytes`. The index is saved by a close and after each 16 MiB of
+    /// records, so the first search after a kill reads at most that much of a partition, and the unsynced records of a
+    /// `PageCache` topic.
+    ///
     /// ```
     /// use logstead::{Acks, Record, Store, TopicConfig};
     ///

@@ -56,6 +56,12 @@ impl<K: 'static, V: 'static> TypedView<K, V> {
     /// `keys` must depend only on the row. It runs while other pages of the view wait, and calls of this crate that
     /// wait return [`ErrorKind::WouldWaitForItself`](crate::ErrorKind::WouldWaitForItself) in it. [`ViewIndex`] says
     /// what happens if it panics.
+    ///
+    /// # Cost
+    /// An entry takes up to two copies of its index key and of the key of its row, which is at most 100 bytes for a few
+    /// numbers or a short name. While the index is built, it takes up to 80 bytes more, and 32 more in an encrypted
+    /// view. An index is built again when the view reloads its rows. On a full disk, a view keeps three copies of the
+    /// changes that it cannot store, and each read of an index looks at all of them.
     #[doc(alias = "secondary index", alias = "order by", alias = "sort")]
     #[must_use = "an index is freed when its last handle is dropped"]
     #[track_caller]
