@@ -5,7 +5,7 @@
 //! - Groups continue at their committed offsets, and named producers know their last record.
 //! - The recovery report and `Store::verify` name what was lost.
 //!
-//! [`WORTH`] lists the exceptions. `every_feature::damage` checks the table in `docs/files.md`.
+//! [`WORTH`] lists the exceptions. `every_feature::damage` checks the table in `FORMAT.md`.
 
 use std::collections::BTreeMap;
 use std::path::Path;

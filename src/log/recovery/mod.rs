@@ -1,6 +1,6 @@
 //! Recovery of a partition: determines where its log starts and ends, and cleans up after a crash.
 //!
-//! Small files tell recovery what it may trust. `docs/files.md` has their content, and this table says why each is
+//! Small files tell recovery what it may trust. `FORMAT.md` has their content, and this table says why each is
 //! needed. (K) is a file of Kafka, which a broker needs, and which has no checksum unless it is a snapshot.
 //!
 //! | question | file | needed for |

@@ -1,4 +1,4 @@
-//! Compares the files that a program sees with those that are synced. `docs/files.md` says what must be synced when.
+//! Compares the files that a program sees with those that are synced. `FORMAT.md` says what must be synced when.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,8 @@
 //! One damage to any file, after a clean stop, after a kill and in a checkpoint. Each answer of the writer, and of a
 //! reader in another process, is right or an error that names the damage.
 //!
-//! The table "what is lost with each file" in `docs/files.md` says for which files there must be no error either.
-//! [`Case::goes_unnoticed`] is the list of `docs/failure-model.md`.
+//! The table "what is lost with each file" in `FORMAT.md` says for which files there must be no error either.
+//! [`Case::goes_unnoticed`] is the list there and in `docs/failure-model.md`.
 
 use std::sync::{LazyLock, Mutex};
 
@@ -14,7 +14,7 @@ use super::questions::{Answers, ask};
 use crate::archive::support::directory;
 use crate::common::{Random, cases, in_parallel, sample, seed, soak};
 
-const FILES: &str = include_str!("../../../docs/files.md");
+const FILES: &str = include_str!("../../../FORMAT.md");
 
 /// Returns the last column of the table for a file. Every file must have a row.
 fn lost_with(path: &str) -> &'static str {
@@ -26,7 +26,7 @@ fn lost_with(path: &str) -> &'static str {
     let tables = FILES.split("| file in the directory of").skip(1);
     let mut rows = tables.flat_map(|table| table.lines().take_while(|line| !line.is_empty()).skip(2));
     let row = rows.find(|row| row.split('|').nth(1).unwrap().split('`').skip(1).step_by(2).any(matches));
-    row.unwrap_or_else(|| panic!("docs/files.md has no row for {path}")).split('|').nth(3).unwrap().trim()
+    row.unwrap_or_else(|| panic!("FORMAT.md has no row for {path}")).split('|').nth(3).unwrap().trim()
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
