@@ -112,6 +112,51 @@ fn the_index_lists_every_guide() {
     }
 }
 
+/// The most words of each page, with its code. The guides add up to 24,000, which one can read in an evening.
+const BUDGETS: [(&str, usize); 18] = [
+    ("CHANGELOG.md", 2_500),
+    ("README.md", 800),
+    ("docs/backup.md", 1_100),
+    ("docs/encryption.md", 1_200),
+    ("docs/event-tutorial.md", 1_300),
+    ("docs/events.md", 2_100),
+    ("docs/failure-model.md", 1_900),
+    ("docs/groups.md", 1_200),
+    ("docs/jobs.md", 1_700),
+    ("docs/kafka.md", 1_200),
+    ("docs/process-managers.md", 1_100),
+    ("docs/records.md", 1_600),
+    ("docs/reference.md", 3_000),
+    ("docs/retention.md", 1_600),
+    ("docs/running.md", 1_900),
+    ("docs/streams.md", 1_200),
+    ("docs/transactions.md", 900),
+    ("docs/tutorial.md", 1_000),
+];
+
+#[test]
+fn each_page_stays_within_its_budget() {
+    for guide in guides() {
+        let name = format!("docs/{guide}.md");
+        assert!(BUDGETS.iter().any(|(page, _)| *page == name), "{name} has no budget");
+    }
+    for (page, budget) in BUDGETS {
+        // The bars of a table and the braces of code are no words.
+        let words = read(page).split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count();
+        assert!(words <= budget, "{page} has {words} words, not {budget}: see \"Guides\" in CONTRIBUTING.md");
+    }
+}
+
+#[test]
+fn the_paths_of_examples_in_the_guides_exist() {
+    for guide in guides() {
+        for (line, span) in Page::read(&read(format!("docs/{guide}.md"))).spans {
+            let is_missing = span.starts_with("examples/") && !root().join(&span).exists();
+            assert!(!is_missing, "docs/{guide}.md:{line}: {span} does not exist");
+        }
+    }
+}
+
 #[test]
 fn the_table_of_layers_names_every_module() {
     let design = read("ARCHITECTURE.md");
@@ -312,7 +357,7 @@ impl Page {
 
 // ───────── tests of the rules
 
-const GUIDE: &str = "docs/acks.md";
+const GUIDE: &str = "docs/records.md";
 const PAGE: &str = "docs/README.md";
 
 #[test]
@@ -321,7 +366,7 @@ fn each_kind_of_fault_is_found_with_its_line() {
         (PAGE, "[a](nowhere.md)", "1: nowhere.md does not exist"),
         (PAGE, "text\n![a\nb](nowhere.svg)", "3: nowhere.svg does not exist"),
         (PAGE, "[a](../..)", "1: ../.. is outside"),
-        (PAGE, "[a](acks.md#nowhere)", "1: acks.md#nowhere names no heading"),
+        (PAGE, "[a](records.md#nowhere)", "1: records.md#nowhere names no heading"),
         (PAGE, "[a](#b)\n\n```sh\n# b\n```", "1: #b names no heading"),
         (PAGE, "[a][b]\n\n[b]: nowhere.md", "1: nowhere.md does not exist"),
         (GUIDE, "[`Store::open`]", "1: [`store::open`] has no definition"),
@@ -329,9 +374,9 @@ fn each_kind_of_fault_is_found_with_its_line() {
         (GUIDE, "[a](crate::Store)", "1: crate::Store does not exist"),
         (GUIDE, "[a](groups.md)", "1: groups.md is dead in rustdoc"),
         (GUIDE, "[a][index]\n\n[index]: README.md", "1: README.md is dead in rustdoc"),
-        (GUIDE, "[a][groups]\n\n[groups]: keys.md", "1: keys.md is dead in rustdoc"),
-        (GUIDE, "[a][keys#b]\n\n[keys#b]: keys.md#b", "1: keys.md#b names no heading"),
-        (GUIDE, "[a][keys]\n\n[keys]: keys.md#what-it-costs", "1: keys.md#what-it-costs is dead in rustdoc"),
+        (GUIDE, "[a][groups]\n\n[groups]: jobs.md", "1: jobs.md is dead in rustdoc"),
+        (GUIDE, "[a][jobs#b]\n\n[jobs#b]: jobs.md#b", "1: jobs.md#b names no heading"),
+        (GUIDE, "[a][jobs]\n\n[jobs]: jobs.md#timers", "1: jobs.md#timers is dead in rustdoc"),
         (GUIDE, "```rust\nfn f() {\n    # let a = 1;\n}\n```", "3: only rustdoc hides"),
         (GUIDE, "```rust,ignore\n```", "1: the code is not compiled"),
         (GUIDE, "```\n```", "1: the code has no language"),
@@ -346,7 +391,7 @@ fn what_works_in_both_places_is_accepted() {
     for (name, text) in [
         (PAGE, "[a](../README.md#logstead) [`b`](../src/lib.rs)"),
         (GUIDE, "[a\nb][groups], [Groups][], [groups]\n\n[groups]: groups.md"),
-        (GUIDE, "[a][keys#what-it-costs]\n\n[keys#what-it-costs]: keys.md#what-it-costs"),
+        (GUIDE, "[a][jobs#timers]\n\n[jobs#timers]: jobs.md#timers"),
         (GUIDE, "## A `b`: c\n\n## A `b`: c\n\n[a](#a-b-c) [b](#a-b-c-1) [c](https://docs.rs)"),
         (GUIDE, "`f([a])` `g\n[b]` \\[c\\]"),
         (GUIDE, "```rust\n#[derive(Clone)]\nstruct A([u8; 1]);\n```\n\n```sh\n# a comment\n```"),

@@ -47,7 +47,7 @@ const ARCHIVE_AGE: &str = "logstead_archive_age_seconds";
 const ARCHIVE_FAILING: &str = "logstead_archive_failing";
 const POOL_FAILED: &str = "logstead_pool_failed";
 
-/// All metrics. `docs/metrics.md` describes them in more detail.
+/// All metrics. `docs/reference.md` describes them in more detail.
 const DESCRIPTIONS: [(&str, MetricKind, Unit, &str); 24] = [
     (RECORDS_WRITTEN, MetricKind::Counter, Unit::Count, "records appended"),
     (BYTES_WRITTEN, MetricKind::Counter, Unit::Bytes, "bytes of appended batches, as stored"),

@@ -58,7 +58,7 @@ pub struct Stats {
     /// The worker pools that an error has ended. Each is listed until its group starts another pool.
     pub failed_pools: Vec<FailedPool>,
     /// All work without a caller that has failed and has not succeeded since, including that of partitions, archives
-    /// and pools. It is empty in a healthy store. See [`guide::metrics`](crate::guide::metrics).
+    /// and pools. It is empty in a healthy store. See [Watching a store](crate::guide::running#watching-a-store).
     pub failures: Vec<Failure>,
     /// When the metrics were collected, on the store's monotonic clock.
     taken_at: Duration,

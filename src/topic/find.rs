@@ -15,7 +15,8 @@ impl Partition {
     /// [`TopicConfig::index_keys`](crate::TopicConfig::index_keys).
     ///
     /// The record can be a tombstone, which has no value. Everything that was committed before the call is found,
-    /// also behind a transaction that is still open. See [`guide::keys`](crate::guide::keys).
+    /// also behind a transaction that is still open. See [Finding records by
+    /// key](crate::guide::records#finding-records-by-key).
     ///
     /// With `IsolationLevel::ReadUncommitted`, the search also returns the records of open and aborted transactions. It
     /// returns an error if the key might be in a corrupt record. A read-only store keeps the index entries that the

@@ -1,4 +1,4 @@
-//! The most memory that each feature takes on a backlog, compared with the figures in `docs/limits.md`.
+//! The most memory that each feature takes on a backlog, compared with the figures in `docs/reference.md`.
 //!
 //! The allocator does not see mapped files, nor the large buffers of scans, compactions and archives, which are
 //! anonymous maps. `tests/process` runs those under a limit of the process.
@@ -28,7 +28,7 @@ use super::{ALONE, peak_of};
 const MIB: usize = 1 << 20;
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// The figures of `docs/limits.md`.
+/// The figures of `docs/reference.md`.
 const PRODUCER: usize = 9 * MIB;
 const POLL: usize = 4 * MIB;
 const SCAN: usize = MIB;

@@ -61,7 +61,7 @@ fn an_idle_view_keeps_no_buffer_of_a_large_row() {
 #[test]
 fn an_index_stays_within_its_figures_and_is_freed_with_its_last_handle() {
     const ROWS: usize = 20_000;
-    /// The figures of `docs/limits.md`.
+    /// The figures of `docs/reference.md`.
     const ENTRY_BYTES: usize = 100;
     const SORTING_BYTES: usize = 80;
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);

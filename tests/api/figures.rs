@@ -376,7 +376,8 @@ fn the_recorded_metrics_are_exactly_the_documented_ones() {
         assert!(["partition", "store", "archive", "pool"].contains(&labels), "{name}: {labels}");
         Some((format!("logstead_{name}"), (kind, unit, labels)))
     };
-    let documented: BTreeMap<_, _> = include_str!("../../docs/metrics.md").lines().filter_map(row).collect();
+    let documented: BTreeMap<_, _> =
+        include_str!("../../docs/reference.md").lines().filter_map(row).collect();
     let described: BTreeMap<_, _> = told.described.iter().map(|(name, what)| (name.clone(), *what)).collect();
     let of_docs: BTreeMap<_, _> = documented
         .iter()

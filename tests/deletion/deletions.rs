@@ -117,7 +117,7 @@ fn compacted(config: TopicConfig) -> TopicConfig {
     config.cleanup_policy(CleanupPolicy::COMPACT).min_cleanable_dirty_ratio(1.0)
 }
 
-/// Waits as long as `docs/rules.md` allows a replaced value to stay.
+/// Waits as long as `TopicConfig::max_compaction_lag` allows a replaced value to stay.
 fn pass_lag(world: &World) -> Result<()> {
     let config = TopicConfig::default().max_compaction_lag(MAX_LAG);
     world.store.update_topic(TOPIC, config)?;

@@ -1,5 +1,5 @@
 //! Measures everyday steps on the simulated disk. Each stays within its budget, and costs at most twice as much in
-//! a store with ten times the records, segments or partitions. `docs/limits.md` lists the exceptions.
+//! a store with ten times the records, segments or partitions. `docs/reference.md` lists the exceptions.
 
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 //!
 //! [`Builder`] describes an application, [`Builder::start`] runs it on a store, and [`TestDriver`] runs it in a
 //! test. [`guide::streams`](crate::guide::streams) explains how to use them, and
-//! [`guide::kafka`](crate::guide::kafka#from-kafka-streams) what is different from Kafka Streams.
+//! the sections below what is different from Kafka Streams.
 //!
 //! ```
 //! use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Where the results differ from the wrong ones of Kafka Streams. `docs/kafka.md` has the cases.
+//! Where the results differ from the wrong ones of Kafka Streams. The module `stream` lists the cases.
 
 /// Which results the steps of a topology give.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! The rules for space: what a store may write when a queue, the store or its disk is full. `docs/rules.md` has the
+//! The rules for space: what a store may write when a queue, the store or its disk is full. `docs/reference.md` has the
 //! promises to users. The fractions in these modules are no promises.
 //!
 //! | file | decides |

@@ -144,7 +144,7 @@ fn erase(shop: &Shop, customer: usize) -> Result<()> {
 
 #[test]
 fn the_model_takes_the_steps_of_the_guide() {
-    let guide = include_str!("../../../docs/erasing.md").split("| step | place | call |").nth(1).unwrap();
+    let guide = include_str!("../../../docs/encryption.md").split("| step | place | call |").nth(1).unwrap();
     let table = guide.split("\n\n").next().unwrap().split("\n\r\n").next().unwrap();
     let calls = table.split('`').skip(1).step_by(2).filter(|code| code.contains("::"));
     assert_eq!(Vec::from_iter(calls), STEPS);

@@ -1,5 +1,5 @@
 //! Erasures, commands and restarts of views cost at most twice as much in an event store of ten times the size, and
-//! what they leave alone has no erased data. `docs/limits.md` lists the exceptions.
+//! what they leave alone has no erased data. `Events::erase` documents the exceptions.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};

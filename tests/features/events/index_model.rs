@@ -364,7 +364,7 @@ impl Session<'_> {
         self.handles[handle].check(&mut self.model.random, &self.table, &self.earlier)
     }
 
-    /// Takes the steps of `docs/erasing.md`.
+    /// Takes the steps of `docs/encryption.md`.
     fn erase(&mut self, handle: usize, key: RowKey) -> Result<()> {
         let stream = self.model.stream_of(&key);
         self.events.append(&stream, Expected::Any, [Change::Delete(key.clone()).event()])?;

@@ -122,7 +122,7 @@ pub(super) mod deadlines {
 }
 
 pub(super) mod view {
-    include_guide::program!("docs/views.md", "fn open_bookings");
+    include_guide::program!("docs/events.md", "fn open_bookings");
 
     use crate::guides::site::{Outcome, Program, Site, Started};
 

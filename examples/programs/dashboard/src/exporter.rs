@@ -1,7 +1,7 @@
 //! Serves the figures of a store to Prometheus, at `http://ADDRESS/metrics`. Copy this file into your program: the
 //! counters are in the process that writes to the store.
 //!
-//! Most figures come from the library's feature `metrics`: `docs/metrics.md` lists them. This file adds those that are
+//! Most figures come from the library's feature `metrics`: `docs/reference.md` lists them. This file adds those that are
 //! computed only when somebody asks: the lag of the groups, and what keeps records on the disk. [`TimedProducer`] adds
 //! the time from send to commit.
 

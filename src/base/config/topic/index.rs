@@ -20,7 +20,7 @@ const HEADERS_MAX: usize = 16;
 impl TopicConfig {
     /// `logstead.index.keys`: whether records can be found by their keys, with
     /// [`Partition::last_of`](crate::Partition::last_of) and [`Partition::of_key`](crate::Partition::of_key).
-    /// Default `false`. [`guide::keys`](crate::guide::keys) explains what the index costs.
+    /// Default `false`.
     ///
     /// You can switch the index on for a topic that has records, and the first search then waits until they are
     /// indexed. The index is only a hint: each record is compared with the key, and missing or corrupt index files are
