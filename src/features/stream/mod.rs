@@ -1,8 +1,7 @@
 //! Stream processing: continuous results from topics, like Kafka Streams, but inside a program.
 //!
 //! [`Builder`] describes an application, [`Builder::start`] runs it on a store, and [`TestDriver`] runs it in a
-//! test. [`guide::streams`](crate::guide::streams) explains how to use them, and
-//! the sections below what is different from Kafka Streams.
+//! test. [`guide::streams`](crate::guide::streams) explains how to use them.
 //!
 //! ```
 //! use std::time::Duration;

@@ -44,6 +44,7 @@ pub(crate) use position::restore_positions;
 A key that is empty is no key.
 Times without an offset are in your time zone; TZ=UTC before the command makes them UTC.
 A row can have 32 MiB and 65,536 fields.
+In a file of more than 1,000 rows, each row has a fixed partition, so it cannot avoid a full one.
 
 Files may be UTF-8, or UTF-16 with a byte-order mark, with any line ends. Unpack a compressed file first.
 
