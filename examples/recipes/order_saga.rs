@@ -161,12 +161,12 @@ impl TypedAggregate for Stock {
 
 impl Stock {
     fn reserve(&self, order: &str, goods: Goods) -> Option<StockEvent> {
-        let is_new = !self.reserved.contains_key(order);
+        if self.reserved.contains_key(order) {
+            return None;
+        }
         let has_enough = self.available >= u64::from(goods.count);
         let order = order.to_owned();
-        is_new.then(|| {
-            if has_enough { StockEvent::Reserved { order, goods } } else { StockEvent::Declined { order } }
-        })
+        Some(if has_enough { StockEvent::Reserved { order, goods } } else { StockEvent::Declined { order } })
     }
 
     fn release(&self, order: &str) -> Option<StockEvent> {
@@ -179,8 +179,11 @@ impl Stock {
 }
 
 /// What your client for the carrier returns, unless the call has failed.
+#[derive(Debug)]
 pub enum Answer {
+    /// The carrier will deliver the parcel.
     Accepted,
+    /// The carrier cannot deliver it, and a retry would not help.
     Rejected,
 }
 
