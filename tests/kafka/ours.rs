@@ -197,7 +197,7 @@ fn ask(oracle: &Oracle, dirs: &[Dir<'_>], failures: &mut Failures) {
     }
 }
 
-/// Kafka must find all acknowledged records. The others may differ in the two ways that `docs/kafka.md` names: Kafka
+/// Kafka must find all acknowledged records. The others may differ in two documented ways: Kafka
 /// continues after a gap between offsets, and deletes all segments after one that it cuts.
 fn compare_after_power_cut(dir: &Dir<'_>, mut theirs: Vec<String>, verdict: &Value) -> Result<(), String> {
     let mut ends = BTreeMap::new();

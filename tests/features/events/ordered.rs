@@ -445,7 +445,7 @@ fn after_a_power_cut_at_any_operation_a_database_has_the_rows_of_the_log() {
     for point in sample(&points, 8) {
         for disk in point.states(cases(1, 10), seed()).chain([point.killed(1)]) {
             // A restart takes time. With the old timestamp, a new event could equal the lost one at its position, and
-            // the view would not notice the loss: see docs/failure-model.md.
+            // the view would not notice the loss: see `Events::view`.
             let (_, events) = open_after(1_000, &disk, "/s", config.clone());
             change(&events, &mut random, 10);
             telling(|| format!("operation {}", point.op()), || check(&events, &places(&events, database())));

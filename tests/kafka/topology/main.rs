@@ -10,7 +10,7 @@
 //! that caused the result) and the rows of the named tables (`stores`). If the run has an `expect`, the line
 //! also says whether both are the `same`. The exit status is 1 if any run differs.
 //!
-//! The steps run with the faults of Kafka Streams that `docs/kafka.md` lists, so that every result can be
+//! The steps run with the faults of Kafka Streams that the module `stream` lists, so that every result can be
 //! compared.
 //!
 //! Without `--restart` the test driver runs the topologies. With it they run on a store, which has one partition for

@@ -56,7 +56,7 @@ struct Case {
 }
 
 impl Case {
-    /// Returns true if the answer to this question may be wrong, by the list in `docs/failure-model.md`.
+    /// Returns true if the answer to this question may be wrong, by the lists of exceptions.
     fn goes_unnoticed(&self, question: &str) -> bool {
         let is_log_of =
             |topic: &str| self.file.starts_with(&format!("data/{topic}")) && self.file.ends_with(".log");

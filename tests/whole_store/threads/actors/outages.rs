@@ -52,7 +52,7 @@ fn fail_operation(life: &Life) {
 }
 
 fn fail_sync(life: &Life) {
-    // A read-only store does not learn what a failed sync has lost, as `docs/failure-model.md` says.
+    // A read-only store does not learn what a failed sync has lost, as `open_read_only` says.
     if life.plan.has(FOLLOWER.name) {
         return;
     }
