@@ -170,8 +170,8 @@ impl<K: 'static, V: 'static> RowRange<K, V> {
     }
 
     /// Returns how many rows [`RowRange::take`] would return without a limit. It decodes none of them, but its time
-    /// grows with their number, and other pages of the view wait for it. An encrypted view decrypts the rows, to leave
-    /// out those that are forgotten.
+    /// grows with their number, and other pages of the view wait for it. An encrypted view reads its rows only after a
+    /// key was deleted, to leave out those that are forgotten.
     ///
     /// ```
     /// # use logstead::events::{Event, Events, Query};
