@@ -39,6 +39,8 @@ pub fn rows(run: &mut Run) -> Result {
 
     make_broker(&broker, config)?;
     run.once("hand_to_broker", count, || drain([store.hand_to_broker("parcels", &broker)]), copy)?;
+    // This stands for a start and a stop of the broker.
+    Store::open(&broker)?.close()?;
     let take = || drain([other.take_from_broker(&broker, "parcels", TopicConfig::keep_all())]);
     run.once("take_from_broker", count, take, copy)?;
 
