@@ -117,12 +117,11 @@ impl Drop for Pin {
 #[derive(Debug, Default)]
 pub(crate) struct AllPins {
     all: Mutex<Vec<Weak<Pins>>>,
-    made: AtomicU64,
 }
 
 impl AllPins {
-    /// Creates the pins of a partition that was opened, and returns them with a number that is unique in the store.
-    pub(crate) fn add(&self) -> (Arc<Pins>, u64) {
+    /// Creates the pins of a partition that was opened.
+    pub(crate) fn add(&self) -> Arc<Pins> {
         let pins = Arc::new(Pins::default());
         let mut all = self.all.lock();
         // Before the vector grows, drop the entries of pins that are gone.
@@ -130,7 +129,7 @@ impl AllPins {
             all.retain(|pins| pins.strong_count() > 0);
         }
         all.push(Arc::downgrade(&pins));
-        (pins, self.made.fetch_add(1, Ordering::Relaxed))
+        pins
     }
 
     pub(crate) fn bytes(&self) -> u64 {

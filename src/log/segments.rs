@@ -137,9 +137,11 @@ impl Segments {
         there.len() == run.len() && there.iter().zip(run).all(|(a, b)| Arc::ptr_eq(a, b))
     }
 
-    /// Replaces the consecutive segments `old` by the segment that a compaction made of them.
-    pub(super) fn replace(&self, old: &[Arc<Segment>], new: &Arc<Segment>) {
+    /// Replaces the consecutive segments `old` by the segment that a compaction made of them. No reader gets a segment
+    /// between the call of `announce` and the replacement.
+    pub(super) fn replace(&self, old: &[Arc<Segment>], new: &Arc<Segment>, announce: impl FnOnce()) {
         let mut list = self.list.write();
+        announce();
         let at = list.partition_point(|segment| segment.base() < new.base());
         let end = (at + old.len()).min(list.len());
         list.splice(at..end, [Arc::clone(new)]);
@@ -147,9 +149,15 @@ impl Segments {
     }
 
     /// Replaces the whole list with the segments that a read-only store has found on disk. With `reuses_unchanged`,
-    /// unchanged sealed segments are reused, with their maps and indexes.
-    pub(super) fn take_over(&self, mut on_disk: Vec<Arc<Segment>>, reuses_unchanged: bool) {
+    /// unchanged sealed segments are reused, with their maps and indexes. `announce` is as in [`Segments::replace`].
+    pub(super) fn take_over(
+        &self,
+        mut on_disk: Vec<Arc<Segment>>,
+        reuses_unchanged: bool,
+        announce: impl FnOnce(),
+    ) {
         let mut list = self.list.write();
+        announce();
         if reuses_unchanged {
             for segment in on_disk.iter_mut().filter(|segment| segment.is_sealed()) {
                 if let Ok(index) = list.binary_search_by_key(&segment.base(), |current| current.base())

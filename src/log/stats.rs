@@ -6,12 +6,13 @@ use crate::base::error::Error;
 use crate::base::metrics::{SyncTimes, Traffic};
 use crate::base::sync::Ordering;
 use crate::base::types::Offset;
+use crate::log::LogId;
 
 /// The metrics of one log. Each is correct, but they are not all from exactly the same moment.
 #[derive(Debug)]
 pub(crate) struct LogStats {
-    /// Identifies the log among all that the store has opened. Counters of different instances are unrelated.
-    pub(crate) instance: u64,
+    /// The counters of different logs are unrelated.
+    pub(crate) log_id: LogId,
     pub(crate) log_start: Offset,
     pub(crate) last_stable_offset: Offset,
     pub(crate) high_watermark: Offset,
@@ -39,7 +40,7 @@ impl LogStats {
         let (segments, bytes) = log.segments.size();
         // A retired log was replaced by another one, or its topic was deleted. Its error is no fault, and is left out.
         LogStats {
-            instance: log.source.instance,
+            log_id: log.source.log_id,
             log_start,
             last_stable_offset: unstable.map_or(high_watermark, |first| first.min(high_watermark)),
             high_watermark,

@@ -9,6 +9,7 @@ use crate::base::error::Error;
 use crate::base::failures::{Failure, Work};
 use crate::base::metrics::{SyncTimes, Traffic};
 use crate::base::types::Offset;
+use crate::log::LogId;
 use crate::topic::PartitionStatus;
 
 /// The metrics of a store at one moment, returned by [`Store::stats`](crate::Store::stats).
@@ -154,8 +155,8 @@ pub struct PartitionStats {
     pub log_end: Offset,
     /// The amount of data, and the counters.
     pub figures: PartitionMetrics,
-    /// Identifies one opening of the partition's log. The counters of two instances cannot be subtracted.
-    instance: u64,
+    /// The counters of two logs cannot be subtracted.
+    log_id: LogId,
 }
 
 /// The amount of data and the counters of a partition, or a sum of them.
@@ -218,7 +219,7 @@ impl Stats {
             for partition in &mut topic.partitions {
                 // Counters can be subtracted only if the log was not reopened in between.
                 let Some(before) = before.partition(partition.partition) else { continue };
-                let is_same_log = before.opened && before.instance == partition.instance;
+                let is_same_log = before.opened && before.log_id == partition.log_id;
                 if is_same_log {
                     let now = &mut partition.figures;
                     let before = &before.figures;
@@ -275,7 +276,7 @@ impl PartitionStats {
     #[cfg(feature = "metrics")]
     pub(super) fn is_same(&self, other: &PartitionStats) -> bool {
         let of =
-            |p: &PartitionStats| (p.instance, p.log_start, p.last_stable_offset, p.high_watermark, p.log_end);
+            |p: &PartitionStats| (p.log_id, p.log_start, p.last_stable_offset, p.high_watermark, p.log_end);
         self.opened == other.opened && of(self) == of(other) && self.figures == other.figures
     }
 
@@ -290,7 +291,7 @@ impl PartitionStats {
             high_watermark: -1,
             log_end: -1,
             figures: PartitionMetrics::default(),
-            instance: 0,
+            log_id: LogId::default(),
         };
         match status {
             PartitionStatus::NotOpened(None) => {}
@@ -309,7 +310,7 @@ impl PartitionStats {
             PartitionStatus::Open(log) => {
                 stats.opened = true;
                 stats.failure = log.failure;
-                stats.instance = log.instance;
+                stats.log_id = log.log_id;
                 stats.log_start = log.log_start;
                 stats.high_watermark = log.high_watermark;
                 stats.log_end = log.log_end;

@@ -10,7 +10,7 @@
 use crate::base::error::{ErrorKind, Result};
 use crate::base::sync::Arc;
 use crate::format::record::{BatchBuilder, Compression, Sealed, increment_sequence};
-use crate::log::{AppendOutcome, Identity, Log};
+use crate::log::{AppendOutcome, Identity, Log, LogId};
 
 /// A codec and its level.
 pub(crate) type Codec = (Compression, Option<i32>);
@@ -20,8 +20,8 @@ pub(crate) type Codec = (Compression, Option<i32>);
 pub(crate) struct Appender<O> {
     batches: Vec<Sealed>,
     owners: Vec<O>,
-    /// The instance of the log to which `next` applies. `None` if `next` has to be read from the log.
-    log: Option<u64>,
+    /// The log to which `next` applies. `None` if `next` has to be read from the log.
+    log: Option<LogId>,
     /// The sequence number for the next record that is appended.
     next: i32,
     /// Empty buffers for the next batches.
@@ -80,16 +80,16 @@ impl<O> Appender<O> {
         self.batches.last().map_or(self.next, |last| increment_sequence(last.header().last_sequence(), 1))
     }
 
-    /// Reads the producer's next sequence number from `log`, if that is a new instance. If some of the waiting batches
+    /// Reads the producer's next sequence number from `log`, if that is a new log. If some of the waiting batches
     /// are already in the log, all keep their numbers, so that the log detects the duplicates. In any other case they
     /// are renumbered from the log's number.
     pub(crate) fn follow(&mut self, log: &Arc<Log>, identity: Option<&Identity>) -> Result<()> {
         let Some(identity) = identity else { return Ok(()) };
-        if self.log == Some(log.instance()) {
+        if self.log == Some(log.id()) {
             return Ok(());
         }
         self.next = log.producers.next_sequence(identity.id, identity.epoch)?;
-        self.log = Some(log.instance());
+        self.log = Some(log.id());
         let Some(first) = self.batches.first() else { return Ok(()) };
         let waiting_records =
             self.batches.iter().fold(0, |sum: i32, batch| sum.saturating_add(batch.header().count));

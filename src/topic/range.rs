@@ -20,8 +20,9 @@ use crate::base::error::{Error, Result};
 use crate::base::limits::FOLLOW_INTERVAL;
 use crate::base::sync::Arc;
 use crate::base::types::{Offset, offset_range};
-use crate::log::compact::LogVersion;
-use crate::log::{Cursor, CursorItem, Log, ReadAhead, ReadOptions, Records, SharedRecord, read_up_to};
+use crate::log::{
+    Cursor, CursorItem, Log, LogVersion, ReadAhead, ReadOptions, Records, SharedRecord, read_up_to,
+};
 
 /// The size of the first read of each end. It is small, because many callers want only a few records.
 const FIRST_STEP_BYTES: usize = 8 << 10;
@@ -321,9 +322,7 @@ impl RecordRange {
             Some(CursorItem::Gap(_)) => Ok(Found::Records(Records::default(), cursor.next)),
             Some(CursorItem::Damage(_, error)) => Ok(Found::Damage(error, cursor.next)),
             // The log no longer reaches the end of the range.
-            Some(CursorItem::Reopened) | None => {
-                Err(self.log.out_of_range(from, self.log.log_start()..self.log.high_watermark()))
-            }
+            None => Err(self.log.out_of_range(from, self.log.log_start()..self.log.high_watermark())),
         }
     }
 
@@ -362,7 +361,7 @@ impl RecordRange {
         }
         let log = self.partition.log()?;
         // A log that was opened again may have lost records, whose offsets then go to newer ones.
-        if let Some(end) = log.truncated_since(self.log.instance()) {
+        if let Some(end) = log.truncated_since(self.log.id()) {
             self.remaining.end = self.remaining.end.min(end);
             self.earlier_reads.clear();
         }

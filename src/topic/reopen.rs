@@ -71,7 +71,7 @@ impl TopicInner {
     }
 }
 
-/// Retires a log before it is reopened: commits what can be committed, and releases its files to the next instance. No
+/// Retires a log before it is reopened: commits what can be committed, and releases its files to the next log. No
 /// lock may be held.
 fn stop_using(log: &Arc<Log>) {
     log.commit_last();
@@ -83,7 +83,7 @@ fn stop_using(log: &Arc<Log>) {
 /// Returns the state of a partition whose `log` was retired, with hints that make its next open run a recovery. It also
 /// records the log's end offset, so that open handles can tell later whether that recovery has dropped records.
 fn to_be_recovered(env: &LogEnv, log: &Log) -> PartitionState {
-    env.truncations.note_retired(log.topic(), log.partition(), log.instance(), log.log_end());
+    env.truncations.note_retired(log.topic(), log.partition(), log.id(), log.log_end());
     let hints = OpenHints {
         recovery_point: Some(log.recovery_point_to_remember()),
         log_start: log.log_start_to_remember(),

@@ -3,7 +3,7 @@
 use super::Groups;
 use super::codec::OffsetValue;
 use super::offsets::Change;
-use super::replay::Replay;
+use super::replay::StoredOffsets;
 use crate::base::error::Result;
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
@@ -25,7 +25,7 @@ impl Groups {
         groups.dedup();
         let mut positions = Vec::new();
         for group in groups {
-            let read_all = |replay: &Replay| {
+            let read_all = |replay: &StoredOffsets| {
                 let read =
                     |(partition, _)| replay.committed(&group, topic, partition).map(|value| value.cloned());
                 Vec::from_iter((0..).zip(ends).map(read))

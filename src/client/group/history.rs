@@ -31,6 +31,7 @@ impl Group {
                 if group == self.id() && partitions.contains(&(&topic, partition)))
         };
         let options = ReadOptions { up_to: log.high_watermark(), ..ReadOptions::for_replay() };
+        let log_id = log.id();
         let mut cursor = Cursor::at(end);
         while let Some(item) = cursor.advance(&log, options)? {
             match item {
@@ -39,15 +40,16 @@ impl Group {
                     if !records.iter().filter_map(|record| record.key()).any(is_change) => {}
                 // Offsets that were deleted or compacted. The check after the loop covers what a compaction can hide.
                 CursorItem::Gap(_) => {}
-                // A change was found, or damage or a reopening of the log may hide one.
-                CursorItem::Records(_) | CursorItem::Damage(..) | CursorItem::Reopened => return Ok(false),
+                // A change was found, or damage may hide one.
+                CursorItem::Records(_) | CursorItem::Damage(..) => return Ok(false),
             }
         }
         // The scan has found no change. That is proof only under two conditions. First, the log must reach `end`, which
-        // a restored log may not. Second, no compaction may have removed the tombstone of a deleted offset. That is
+        // a restored or truncated log may not. Second, no compaction may have removed the tombstone of a deleted offset. That is
         // certain if each partition has an offset (the scan would have found the commit after the deletion), or if
         // nothing from `end` on is compacted (`sparse_below <= end`).
-        Ok(end <= options.up_to && (all_have_offsets || log.compaction.cleaned().sparse_below <= end))
+        let reaches_end = end <= options.up_to && log.id() == log_id;
+        Ok(reaches_end && (all_have_offsets || log.compaction.cleaned().sparse_below <= end))
     }
 
     /// Returns true if each of these partitions has an offset that was committed before this time.

@@ -10,7 +10,6 @@
 //!   offset 0.
 //! - Damage that is older than the retention time of offsets no longer makes a group without committed
 //!   offsets fail.
-//! - If a compaction passes records that were not read yet, the replay begins again. They may have been tombstones.
 //! - An intact record whose key names no group is not damage. It is ignored.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -23,7 +22,7 @@ use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::format::record::ControlType;
 use crate::format::record::fields::Malformed;
-use crate::log::{Cursor, CursorItem, Log, ReadOptions, Records, RecoveryEvent};
+use crate::log::{Log, Records, RecoveryEvent, Replay, Replayable};
 
 /// A committed offset and the offset of its record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,11 +100,11 @@ struct UncommittedRecord {
     value: Option<Vec<u8>>,
 }
 
-/// The replay of one partition of the offsets topic.
+/// The content of one partition of the offsets topic.
 #[derive(Debug, Default)]
-pub(super) struct Replay {
+pub(super) struct StoredOffsets {
     partition: i32,
-    cursor: Cursor,
+    replay: Replay,
     pub(super) groups: BTreeMap<Arc<str>, GroupOffsets>,
     /// The highest [`OffsetValue::done_to`] that any group committed, by topic and partition.
     highest: HashMap<Arc<str>, BTreeMap<i32, Offset>>,
@@ -117,47 +116,19 @@ pub(super) struct Replay {
     pending: HashMap<(i64, i16), Vec<UncommittedRecord>>,
 }
 
-impl Replay {
-    pub(super) fn new(partition: i32) -> Replay {
-        Replay { partition, ..Replay::default() }
+impl StoredOffsets {
+    pub(super) fn new(partition: i32) -> StoredOffsets {
+        StoredOffsets { partition, ..StoredOffsets::default() }
     }
 
     /// Reads the records that were committed since the last call.
     pub(super) fn catch_up(&mut self, log: &Log) -> Result<()> {
-        loop {
-            let from = self.cursor.next;
-            match self.cursor.replay(log, ReadOptions::for_replay())? {
-                Some(CursorItem::Records(records)) => {
-                    // The read can have skipped offsets before its first batch. `note_missing` records offsets without
-                    // records as damage, unless a compaction can have removed them.
-                    let first_base_offset =
-                        records.batches().next().map_or(from, |first| first.base_offset());
-                    self.note_missing(log, from..first_base_offset);
-                    self.apply_batches(&records);
-                }
-                Some(CursorItem::Gap(offsets)) => self.note_missing(log, offsets),
-                Some(CursorItem::Damage(offsets, error)) => self.damage.push(match error.kind() {
-                    ErrorKind::Corrupt { file, position, .. } => {
-                        Damage::new(file.clone(), *position, offsets)
-                    }
-                    _ => Damage::in_directory(log, offsets),
-                }),
-                Some(CursorItem::Reopened) => *self = Replay::new(self.partition),
-                None => return Ok(()),
-            }
-        }
-    }
-
-    /// Handles offsets at which the log has no records: they count as damage unless a compaction can have removed them.
-    fn note_missing(&mut self, log: &Log, offsets: Range<Offset>) {
-        if !offsets.is_empty() && log.is_lost(offsets.start) {
-            self.damage.push(Damage::in_directory(log, offsets));
-        }
+        Replay::catch_up(log, self).map(drop)
     }
 
     /// All records below this offset have been read.
     pub(super) fn next(&self) -> Offset {
-        self.cursor.next
+        self.replay.next()
     }
 
     /// Returns `true` if offsets that have not expired may be lost.
@@ -265,7 +236,7 @@ impl Replay {
                         if record.value().is_none() {
                             self.forget_pending(record.key());
                         }
-                        self.apply(record.offset(), record.key(), record.value());
+                        self.apply_record(record.offset(), record.key(), record.value());
                     }
                 }
             }
@@ -286,7 +257,7 @@ impl Replay {
         let committed = self.pending.extract_if(|(id, epoch), _| is_committed(*id, *epoch));
         let committed: Vec<UncommittedRecord> = committed.flat_map(|(_, records)| records).collect();
         for UncommittedRecord { at, key, value } in committed {
-            self.apply(at, key.as_deref(), value.as_deref());
+            self.apply_record(at, key.as_deref(), value.as_deref());
         }
     }
 
@@ -299,7 +270,7 @@ impl Replay {
 
     /// Applies one record. If two records have the same key, the one with the higher offset counts, in
     /// whichever order they are applied.
-    fn apply(&mut self, at: Offset, key: Option<&[u8]>, value: Option<&[u8]>) {
+    fn apply_record(&mut self, at: Offset, key: Option<&[u8]>, value: Option<&[u8]>) {
         match key.map(Key::decode) {
             Some(Ok(Key::Offset { group, topic, partition })) => {
                 self.apply_offset(at, &group, &topic, partition, value)
@@ -439,12 +410,38 @@ impl Replay {
     }
 }
 
-impl Damage {
-    /// Describes records that are lost at no known position of a file.
-    fn in_directory(log: &Log, offsets: Range<Offset>) -> Self {
-        Damage::new(PathBuf::from(format!("{}-{}", log.topic(), log.partition())), 0, offsets)
+impl Replayable for StoredOffsets {
+    fn replay(&mut self) -> &mut Replay {
+        &mut self.replay
     }
 
+    fn clear(&mut self) -> Result<()> {
+        *self = StoredOffsets::new(self.partition);
+        Ok(())
+    }
+
+    fn apply(&mut self, records: &Records) -> Result<()> {
+        self.apply_batches(records);
+        Ok(())
+    }
+
+    fn damaged(&mut self, offsets: Range<Offset>, error: Error) -> Result<()> {
+        match error.kind() {
+            ErrorKind::Corrupt { file, position, .. } => {
+                self.damage.push(Damage::new(file.clone(), *position, offsets))
+            }
+            _ => self.lost(offsets),
+        }
+        Ok(())
+    }
+
+    fn lost(&mut self, offsets: Range<Offset>) {
+        let directory = format!("{}-{}", super::OFFSETS_TOPIC, self.partition);
+        self.damage.push(Damage::new(directory.into(), 0, offsets));
+    }
+}
+
+impl Damage {
     fn new(file: PathBuf, position: u64, offsets: Range<Offset>) -> Self {
         Damage { file, position, offsets, before_ms: None, is_expired: false }
     }

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use super::codec::{AWAITED, START};
 use super::offsets::{Change, Written};
-use super::replay::{GroupOffsets, Replay};
+use super::replay::{GroupOffsets, StoredOffsets};
 use super::{GroupCell, Groups, MemberHandle, OffsetAndMetadata};
 use crate::base::error::Result;
 use crate::base::sync::{Arc, Ordering};
@@ -63,7 +63,7 @@ impl Groups {
     ) -> Result<Vec<Result<GroupStart>>> {
         let names: Vec<_> = partitions.iter().map(|(topic, number)| (topic.name.as_str(), *number)).collect();
         // Get the group's partition of `__consumer_offsets` before the offsets are read from it. `remember_read` below
-        // caches them for this instance of the log, so they are never used if the log is reopened meanwhile.
+        // caches them for this log, so they are never used if the log is reopened meanwhile.
         let log = self.log_of(&cell.id)?;
         let stored = self.stored(cell, &names)?;
         // Find the topics in which the group has an offset: first among these partitions, and below among all others.
@@ -142,7 +142,7 @@ impl Groups {
             self.moving_back().before_start(&log)?;
         }
         let commit_ms = self.env.clock.now_ms();
-        let decide = |group: &GroupOffsets, written: &Written, _: &Replay| {
+        let decide = |group: &GroupOffsets, written: &Written, _: &StoredOffsets| {
             if route != Route::Member {
                 cell.check_empty(&cell.state.lock())?;
             }

@@ -7,25 +7,6 @@ use crate::base::types::Offset;
 use crate::log::Log;
 use crate::topic::TopicInner;
 
-/// Where the records of a named producer end in a partition, as far as the program knows. Its next record continues
-/// there. A later one compares greater.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct KnownEnd {
-    instance: u64,
-    end: Offset,
-}
-
-impl KnownEnd {
-    pub(super) fn new(log: &Log, end: Offset) -> KnownEnd {
-        KnownEnd { instance: log.instance(), end }
-    }
-
-    /// Returns true if a recovery has dropped some of these records, so that the next one would follow a gap.
-    pub(super) fn is_dropped(self, log: &Log) -> bool {
-        log.truncated_since(self.instance).is_some_and(|end| end < self.end)
-    }
-}
-
 /// The log that took the last batch, and one past the last offset of that batch.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Appended(Option<(Arc<Log>, Offset)>);

@@ -21,7 +21,7 @@ use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
-use super::appended::{Appended, KnownEnd};
+use super::appended::Appended;
 use super::delivery::{BatchCell, BatchQueue, Refused};
 use super::queue::{BatchOwner, Drained, OpenBatch, PartitionQueue, QueueState};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -29,7 +29,7 @@ use crate::base::failures::{FailureSite, Work};
 use crate::base::sync::{Arc, MutexGuard, Task, callback};
 use crate::base::types::{Acks, Durability, Offset};
 use crate::format::record::Sealed;
-use crate::log::{AppendOutcome, Completion, Log, Purpose};
+use crate::log::{AppendOutcome, Completion, Log, LogPosition, Purpose};
 use crate::topic::appender::{Appender, concerns_one};
 
 /// The batches that a thread wants to have appended. A queue numbers its batches in the order in which it opens them.
@@ -71,7 +71,7 @@ struct DrainState {
     /// The end of the last batch that was appended before this pass. Set only for a producer with a name.
     appended_before: Option<Appended>,
     /// Set only for a producer with a name, outside of a transaction.
-    known_end: Option<KnownEnd>,
+    known_end: Option<LogPosition>,
     /// The log that took the last batch of this pass, and the end of that batch.
     end: Option<(Arc<Log>, Offset)>,
     failed: Vec<Refused>,
@@ -470,7 +470,7 @@ impl PartitionQueue {
             appended_before.forget_if_reopened(&log)?;
         }
         // The recovery of a `PageCache` topic can drop committed batches too.
-        if work.known_end.is_some_and(|end| end.is_dropped(&log)) {
+        if work.known_end.is_some_and(|end| end.follows_dropped(&log)) {
             let stopped = self.stopped_error("a recovery has dropped it".to_owned());
             return Err(work.stopped.insert(stopped.into()).clone());
         }
@@ -570,7 +570,7 @@ impl QueueState {
             if let Err(lost) = self.appended.forget_if_reopened(&log) {
                 self.failure.note(Refused::new(lost));
             }
-            self.known_end = Some(KnownEnd::new(&log, end));
+            self.known_end = Some(LogPosition::new(&log, end));
             self.appended.note(log, end);
         }
         for refused in work.failed {

@@ -201,8 +201,8 @@ impl Coordinator {
     /// Syncs the logs in which these slots have unsynced markers. A failed sync is reported to the users of its
     /// partition, and the slot keeps waiting.
     fn sync_markers<'s>(&self, slots: impl Iterator<Item = &'s Arc<TxnSlot>>) {
-        // The map by log instance removes duplicates, so each log is synced once.
-        let logs = slots.flat_map(|slot| slot.unsynced()).map(|log| (log.instance(), log));
+        // The map by the ids of the logs removes duplicates, so each log is synced once.
+        let logs = slots.flat_map(|slot| slot.unsynced()).map(|log| (log.id(), log));
         let logs = logs.collect::<BTreeMap<_, _>>().into_values().collect();
         let _ = self.env.pool.for_each(logs, |log: &Arc<Log>| log.sync_all());
     }

@@ -25,7 +25,7 @@ use crate::base::error::{Error, ErrorKind, Result, each};
 use crate::base::sync::{Arc, AtomicBool, Condvar, Mutex, OnceLock, Ordering, Rank, callback};
 use crate::base::types::Offset;
 use crate::format::record::ControlType;
-use crate::log::{Identity, Log, Markers};
+use crate::log::{Identity, Log, LogPosition, LogVersion, Markers};
 use crate::topic::Topics;
 
 /// The largest `transaction.timeout.ms`, which means no limit.
@@ -66,14 +66,13 @@ enum Phase {
     Open,
     /// The owner is committing, so other threads cannot abort.
     Committing,
-    /// The decision could not be synced. It ends at this offset in the instance of `__transaction_state` with this
-    /// number.
-    InDoubt(u64, Offset),
+    /// The decision could not be synced. It ends at this position of `__transaction_state`.
+    InDoubt(LogPosition),
     /// The outcome is final. Markers are being written, or synced.
     Committed,
     Aborted,
-    /// `CompleteCommit` was written. It ends at this offset in the instance of `__transaction_state` with this number.
-    Complete(u64, Offset),
+    /// `CompleteCommit` was written. It ends at this position of `__transaction_state`.
+    Complete(LogPosition),
     /// The last transaction was aborted, and its markers and `CompleteAbort` are written. They may not be synced yet.
     AbortComplete,
 }
@@ -330,7 +329,7 @@ impl TxnSlot {
     pub(super) fn set_in_doubt(&self, log: &Log, end: Offset, why: &Error) {
         let on_end = {
             let mut state = self.state.lock();
-            state.phase = Phase::InDoubt(log.instance(), end);
+            state.phase = Phase::InDoubt(LogPosition::new(log, end));
             self.changed.notify_all();
             state.on_end.clone()
         };
@@ -483,11 +482,11 @@ impl TxnSlot {
     /// Resolves a transaction in doubt: it is committed if its decision turns out to be durable, and aborted otherwise.
     /// The caller then calls [`TxnSlot::advance`] to write the markers.
     pub(super) fn resolve(&self, cache: &mut StateCache) -> Result<()> {
-        let Phase::InDoubt(instance, end) = self.state.lock().phase else { return Ok(()) };
+        let Phase::InDoubt(end) = self.state.lock().phase else { return Ok(()) };
         let log = self.states.log()?;
-        // In the same instance of the log, the decision is durable once it is committed there. This waits for that, and
+        // In the same log, the decision is durable once it is committed there. This waits for that, and
         // fails if the log has failed.
-        let is_committed = if log.instance() == instance {
+        let is_committed = if let Some(end) = end.offset_in(LogVersion::of(&log)) {
             log.wait_committed(end, None)?
         } else {
             // The log was reopened, so it contains exactly what has reached the device.
@@ -499,7 +498,7 @@ impl TxnSlot {
         };
         let mut state = self.state.lock();
         // Another thread may have resolved it meanwhile.
-        if state.phase != Phase::InDoubt(instance, end) {
+        if state.phase != Phase::InDoubt(end) {
             return Ok(());
         }
         if is_committed {
@@ -521,8 +520,8 @@ impl TxnSlot {
             match state.phase {
                 Phase::Free => return Ok(Awaits::Nothing),
                 // `CompleteCommit` ends at `end`. The id is free once the high watermark has reached that.
-                Phase::Complete(instance, end) if instance == state_log.instance() => {
-                    if state_log.high_watermark() < end {
+                Phase::Complete(end) if end.offset_in(LogVersion::of(&state_log)).is_some() => {
+                    if state_log.high_watermark() < end.offset {
                         return Ok(Awaits::Completion);
                     }
                     state.phase = Phase::Free;
@@ -559,7 +558,7 @@ impl TxnSlot {
             // Until now, readers have learned of the commit from `outcomes`. They no longer need that entry, because
             // every partition has its marker.
             self.states.env.producers.outcomes.forget_commit(self.identity.id, self.identity.epoch);
-            state.phase = Phase::Complete(state_log.instance(), end);
+            state.phase = Phase::Complete(LogPosition::new(&state_log, end));
             state.partitions.clear();
             Ok(Awaits::Completion)
         })

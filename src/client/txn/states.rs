@@ -5,6 +5,7 @@
 //! partition are given out.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::codec::{self, StateValue};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -12,7 +13,7 @@ use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::format::record::fields::{Malformed, partition_of};
 use crate::format::record::{BatchBuilder, Compression, Sealed, header};
-use crate::log::{Cursor, CursorItem, Log, LogEnv, Purpose, ReadOptions};
+use crate::log::{Log, LogEnv, LogId, Purpose, Records, Replay, Replayable};
 use crate::topic::Topics;
 
 pub(crate) use crate::topic::checks::STATE_TOPIC;
@@ -38,15 +39,52 @@ pub(super) struct LatestStates {
     pub(super) unopened: Option<Error>,
 }
 
-/// Caches the result of [`States::read`] for each instance of the log, so that many transactions in doubt need only one
-/// read.
+/// The last state of each transactional id in one partition.
 #[derive(Default)]
-pub(super) struct StateCache(BTreeMap<u64, Result<LatestStates>>);
+pub(super) struct PartitionStates {
+    replay: Replay,
+    /// Each with the offset of its record.
+    pub(super) by_id: BTreeMap<String, (Offset, StateValue)>,
+    pub(super) has_damaged_batch: bool,
+    has_undecodable_value: bool,
+}
+
+impl Replayable for PartitionStates {
+    fn replay(&mut self) -> &mut Replay {
+        &mut self.replay
+    }
+
+    fn clear(&mut self) -> Result<()> {
+        *self = PartitionStates::default();
+        Ok(())
+    }
+
+    fn apply(&mut self, records: &Records) -> Result<()> {
+        for (at, id, state) in states_in(records) {
+            match state {
+                Some(Ok(state)) => drop(self.by_id.insert(id, (at, state))),
+                Some(Err(_)) => self.has_undecodable_value = true,
+                // A tombstone: the id has expired.
+                None => drop(self.by_id.remove(&id)),
+            }
+        }
+        Ok(())
+    }
+
+    fn damaged(&mut self, _: Range<Offset>, _: Error) -> Result<()> {
+        self.has_damaged_batch = true;
+        Ok(())
+    }
+}
+
+/// Caches the result of [`States::read`] for each log, so that many transactions in doubt need only one read.
+#[derive(Default)]
+pub(super) struct StateCache(BTreeMap<LogId, Result<LatestStates>>);
 
 impl StateCache {
     /// Returns states that were read after `log` was opened.
     pub(super) fn since_opening(&mut self, log: &Log, states: &States) -> Result<&LatestStates> {
-        self.0.entry(log.instance()).or_insert_with(|| states.read()).as_ref().map_err(Error::clone)
+        self.0.entry(log.id()).or_insert_with(|| states.read()).as_ref().map_err(Error::clone)
     }
 }
 
@@ -110,18 +148,12 @@ impl States {
                 }
                 log => log?,
             };
-            let mut has_undecodable_value = false;
-            let has_damaged_batch = read_states(&log, &mut Cursor::default(), |_, id, state| match state {
-                Some(Ok(state)) => {
-                    latest.by_id.insert(id, (log.partition(), state));
-                }
-                Some(Err(_)) => has_undecodable_value = true,
-                // A tombstone: the id has expired.
-                None => {
-                    latest.by_id.remove(&id);
-                }
-            })?;
-            latest.is_damaged |= has_damaged_batch || has_undecodable_value;
+            let mut states = PartitionStates::default();
+            Replay::catch_up(&log, &mut states)?;
+            latest.is_damaged |= states.has_damaged_batch || states.has_undecodable_value;
+            latest
+                .by_id
+                .extend(states.by_id.into_iter().map(|(id, (_, state))| (id, (log.partition(), state))));
         }
         Ok(latest)
     }
@@ -195,28 +227,19 @@ fn batch(id: &str, state: &StateValue, now_ms: i64) -> Result<Sealed> {
     Ok(builder.seal(Compression::None, None, &mut Vec::new())?)
 }
 
-/// Calls `visit` with the offset, the id and the state of each committed record after the cursor. The state is `None`
-/// for a tombstone. Returns `true` if damage was skipped.
-pub(super) fn read_states(
-    log: &Log,
-    cursor: &mut Cursor,
-    mut visit: impl FnMut(Offset, String, Option<std::result::Result<StateValue, Malformed>>),
-) -> Result<bool> {
-    let mut is_damaged = false;
-    while let Some(item) = cursor.advance(log, ReadOptions::for_replay())? {
-        is_damaged |= matches!(item, CursorItem::Damage(..));
-        let CursorItem::Records(records) = item else { continue };
-        for record in records.batches().flat_map(|batch| batch.records()) {
-            // A record without a valid key is skipped, and does not count as damage.
-            let Some(Ok(id)) = record.key().map(codec::decode_key) else { continue };
-            let mut state = record.value().map(StateValue::decode);
-            if let Some(Ok(state)) = &mut state
-                && let Some(first_offsets) = record.headers().get(FIRST_OFFSETS)
-            {
-                state.decode_first_offsets(first_offsets);
-            }
-            visit(record.offset(), id, state);
+/// Returns the offset, the id and the state of each record. The state is `None` for a tombstone. A record without a
+/// valid key is skipped, and does not count as damage.
+pub(super) fn states_in(
+    records: &Records,
+) -> impl Iterator<Item = (Offset, String, Option<Result<StateValue, Malformed>>)> {
+    records.batches().flat_map(|batch| batch.records()).filter_map(|record| {
+        let id = codec::decode_key(record.key()?).ok()?;
+        let mut state = record.value().map(StateValue::decode);
+        if let Some(Ok(state)) = &mut state
+            && let Some(first_offsets) = record.headers().get(FIRST_OFFSETS)
+        {
+            state.decode_first_offsets(first_offsets);
         }
-    }
-    Ok(is_damaged)
+        Some((record.offset(), id, state))
+    })
 }

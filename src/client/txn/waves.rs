@@ -25,7 +25,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::{Arc, Condvar, Mutex};
 use crate::base::types::Offset;
 use crate::format::record::ControlType;
-use crate::log::{Log, LogEnv, Markers, SyncRequest, publish_commits};
+use crate::log::{Log, LogEnv, LogId, Markers, SyncRequest, publish_commits};
 
 /// The end of a decision in doubt, if it is not known where the decision ends in its log.
 const UNKNOWN_END: Offset = Offset::MAX;
@@ -127,8 +127,8 @@ impl Coordinator {
     /// have written to it.
     fn lead(&self, wave: &[Arc<Commit>], progress: &mut WaveProgress) {
         let mut logs: Vec<Arc<Log>> = wave.iter().flat_map(|commit| &commit.logs).cloned().collect();
-        logs.sort_by_key(|log| log.instance());
-        logs.dedup_by_key(|log| log.instance());
+        logs.sort_by_key(|log| log.id());
+        logs.dedup_by_key(|log| log.id());
         if self.env.journal.takes_frames() && self.decide_in_journal(wave, &logs, progress).is_some() {
             return;
         }
@@ -266,14 +266,14 @@ type Producers = Vec<(i64, i16)>;
 /// Writes the markers of committed transactions, with one write per partition, publishes the outcomes to readers, and
 /// wakes the threads that wait for the commits.
 fn write_commit_markers(env: &LogEnv, commits: &[&Arc<Commit>]) {
-    // Group the producers by log instance. A log that has failed or was closed is left out: `TxnSlot::committed` below
+    // Group the producers by log. A log that has failed or was closed is left out: `TxnSlot::committed` below
     // takes care of the markers that are missing.
-    let mut by_log: BTreeMap<u64, (Arc<Log>, Producers)> = BTreeMap::new();
+    let mut by_log: BTreeMap<LogId, (Arc<Log>, Producers)> = BTreeMap::new();
     for commit in commits {
         let identity = &commit.slot.identity;
         for log in commit.logs.iter().filter(|log| log.is_in_use()) {
             let (_, producers) =
-                by_log.entry(log.instance()).or_insert_with(|| (Arc::clone(log), Producers::new()));
+                by_log.entry(log.id()).or_insert_with(|| (Arc::clone(log), Producers::new()));
             producers.push((identity.id, identity.epoch));
         }
     }
@@ -283,22 +283,22 @@ fn write_commit_markers(env: &LogEnv, commits: &[&Arc<Commit>]) {
     let written: Vec<Markers> = written.collect();
     let producers = commits.iter().map(|commit| (commit.slot.identity.id, commit.slot.identity.epoch));
     publish_commits(env, producers, &written);
-    // For each log instance: the offset after its markers.
-    let mut marker_ends: HashMap<u64, Offset> = HashMap::new();
+    // For each log: the offset after its markers.
+    let mut marker_ends: HashMap<LogId, Offset> = HashMap::new();
     for Markers { log, end, .. } in &written {
         // Only the logs whose markers were written get an entry. For the others, `TxnSlot::advance` retries the write
         // later.
         if let Ok(end) = end {
-            marker_ends.insert(log.instance(), *end);
+            marker_ends.insert(log.id(), *end);
             log.ask_for_sync_within(super::MARKER_SYNC);
         }
     }
     for commit in commits {
         // The records are readable now also where no marker was written, and so no reader was woken.
-        for log in commit.logs.iter().filter(|log| !marker_ends.contains_key(&log.instance())) {
+        for log in commit.logs.iter().filter(|log| !marker_ends.contains_key(&log.id())) {
             log.waiters.notify();
         }
-        commit.slot.committed(|log| marker_ends.get(&log.instance()).copied());
+        commit.slot.committed(|log| marker_ends.get(&log.id()).copied());
         commit.end(Ok(()));
     }
 }

@@ -18,19 +18,12 @@ use super::query::{EventFields, Query, WithKind};
 use crate::Offset;
 use crate::base::sync::{Arc, Mutex};
 use crate::store::Attachment;
+use crate::topic::internal::LogPosition;
 
 /// The capacity of the stream cache. The streams with uncommitted events can exceed it.
 const CACHED_STREAMS: usize = 1 << 16;
 /// How many committed events are cached for checking the conditions of appends.
 const CACHED_EVENTS: usize = 1 << 10;
-
-/// Where a log ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LogEnd {
-    /// Identifies the open log. A recovery creates a new instance.
-    pub(super) instance: u64,
-    pub(super) offset: Offset,
-}
 
 /// The last event of a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,7 +50,7 @@ pub(super) struct RecentEvent {
 #[derive(Debug)]
 pub(super) struct Heads {
     /// The log end for which the cache is valid. `None` if it was invalidated.
-    pub(super) end: Option<LogEnd>,
+    pub(super) end: Option<LogPosition>,
     pub(super) generation: u64,
     /// The number of known types whose conversions are applied to new events. It is 0 until a condition needs them.
     pub(super) types: usize,
@@ -86,7 +79,7 @@ impl Heads {
     }
 
     /// Clears the cache. The log must end at `end`, and be committed up to there.
-    pub(super) fn reset(&mut self, end: LogEnd) {
+    pub(super) fn reset(&mut self, end: LogPosition) {
         let generation = self.generation + 1;
         *self = Heads {
             end: Some(end),
@@ -110,7 +103,7 @@ impl Heads {
 
     /// Returns `true` if the cache proves that `stream` has no event at `position` or later, in a log that ends at
     /// `end`.
-    pub(super) fn rules_out_events_of(&self, stream: &str, position: Offset, end: LogEnd) -> bool {
+    pub(super) fn rules_out_events_of(&self, stream: &str, position: Offset, end: LogPosition) -> bool {
         self.end == Some(end) && self.of(stream).map_or(self.streams_from, |head| head.end) <= position
     }
 
@@ -133,7 +126,7 @@ impl Heads {
     /// Then evicts old entries, but only those below the high watermark.
     pub(super) fn record_append(
         &mut self,
-        end: LogEnd,
+        end: LogPosition,
         high_watermark: Offset,
         heads: impl Iterator<Item = (Arc<str>, Head)>,
         events: impl Iterator<Item = RecentEvent>,
@@ -186,7 +179,7 @@ mod tests {
 
     #[test]
     fn the_cache_rules_out_no_event_that_it_has_evicted_or_not_seen() {
-        let end_at = |offset| LogEnd { instance: 1, offset };
+        let end_at = |offset| LogPosition::default().at(offset);
         let mut heads = Heads::new();
         heads.reset(end_at(10));
         heads.streams.capacity = 2;

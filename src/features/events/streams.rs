@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use super::Events;
+use crate::topic::internal::LogPosition;
 use crate::{Offset, Result};
 
 /// Queries do not make a handle keep more names than this.
@@ -16,8 +17,8 @@ const NAMES_FOR_QUERIES_MAX: usize = 1 << 20;
 #[derive(Debug, Default)]
 pub(super) struct StreamNames {
     names: BTreeSet<Box<str>>,
-    /// The instance of the log that was scanned, and the offset at which the next scan continues.
-    end: Option<(u64, Offset)>,
+    /// Where the next scan continues.
+    end: LogPosition,
     /// How many positions queries for a prefix have scanned since the names were last collected.
     scanned_by_queries: Offset,
     /// Whether a query has found more than [`NAMES_FOR_QUERIES_MAX`] names.
@@ -60,7 +61,7 @@ impl Events {
         let mut cached = self.inner.stream_names.lock();
         cached.scanned_by_queries += position_count;
         // A single reader that follows the events scans each position once, and so never collects the names.
-        let uncollected = end - cached.end.map_or(0, |(_, read_to)| read_to);
+        let uncollected = end - cached.end.offset;
         if cached.are_too_many || cached.scanned_by_queries <= uncollected {
             return Ok(None);
         }
@@ -84,14 +85,11 @@ impl Events {
     /// than `names_max` names, it sets [`StreamNames::are_too_many`], and may leave some out.
     fn collect_names(&self, names_max: usize) -> Result<()> {
         let log = self.inner.partition.opened()?;
-        let instance = log.instance();
-        let end = log.high_watermark();
+        let end = log.position(log.high_watermark());
+        let version = log.version();
         let last_scan = self.inner.stream_names.lock().end;
         // Continue the last scan, unless the log was opened again since.
-        let from = match last_scan {
-            Some((read_instance, read_to)) if read_instance == instance => read_to,
-            _ => log.log_start(),
-        };
+        let from = last_scan.offset_in(version).unwrap_or_else(|| log.log_start());
         let keys_only = self.inner.partition.keys_only();
         let mut new_names = BTreeSet::<Box<str>>::new();
         for records in keys_only.scan(from) {
@@ -108,7 +106,7 @@ impl Events {
         }
         let mut cached = self.inner.stream_names.lock();
         cached.names.extend(new_names);
-        cached.end = Some((instance, end));
+        cached.end = end;
         cached.are_too_many = cached.names.len() > names_max;
         Ok(())
     }

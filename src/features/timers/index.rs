@@ -20,10 +20,6 @@ pub(super) struct Index {
     failed: TimerQueue,
     /// Failed timers that are being tried again.
     retrying: TimerQueue,
-    /// Identifies the instance of the log that is read. A partition gets a new one when it is recovered.
-    pub(super) instance: Option<u64>,
-    /// The number of compactions by a writer in another process. They can remove tombstones that were not read yet.
-    pub(super) compactions: u64,
     /// The offset of the next record to read.
     pub(super) position: Offset,
     /// The end of the log when reading began. No timer fires before it is reached.
@@ -40,6 +36,7 @@ pub(super) struct Index {
     /// records do not move it, so timers fire even if there is always an open transaction.
     barrier: Option<(i64, Offset)>,
     firing: HashSet<IdHash>,
+    has_restarted_while_firing: bool,
 }
 
 /// The timers that fire next.
@@ -56,19 +53,19 @@ pub(super) struct DueTimers {
 impl Index {
     // ───────── reading the log
 
-    /// Clears all timers, to read another instance of the log from `start` to `end`.
-    pub(super) fn restart(&mut self, instance: u64, start: Offset, end: Offset) {
+    /// Clears all timers, to read the log again from its start to `end`.
+    pub(super) fn restart(&mut self, end: Offset) {
         self.waiting = Default::default();
         self.failed = Default::default();
         self.retrying = Default::default();
-        self.instance = Some(instance);
-        self.position = start;
+        self.position = 0;
         self.loads_to = end;
         self.damage = None;
         self.barrier = None;
-        // The ids in `unread` must not fire until the index has read up to an end offset, but those offsets belong to
-        // the old instance. Move the ids back to `written`, so that `note_end` gives them an end in the new one.
+        // The ids in `unread` must not fire until the index has read up to an end offset, but those offsets can belong
+        // to an earlier log. Move the ids back to `written`, so that `note_end` gives them an end in this one.
         self.written.extend(self.unread.drain(..).flat_map(|(_, ids)| ids));
+        self.has_restarted_while_firing = !self.firing.is_empty();
     }
 
     /// Notes the current end of the log. The ids whose records are written are released once the index has read up to
@@ -266,6 +263,12 @@ impl Index {
     }
 
     pub(super) fn end_firing(&mut self) {
+        // The restart reads these timers again, and their tombstones can be beyond `loads_to`.
+        if std::mem::take(&mut self.has_restarted_while_firing) {
+            let ids = Vec::from_iter(self.firing.iter().copied());
+            self.hold(&ids);
+            self.release(&ids);
+        }
         self.firing.clear();
     }
 }
@@ -286,7 +289,7 @@ mod tests {
     #[test]
     fn a_timer_does_not_fire_until_every_record_with_its_id_is_read() {
         let mut index = Index::default();
-        index.restart(0, 0, 2);
+        index.restart(2);
         index.set(Entry::new(ID, 5, 0));
         index.advance(1);
         assert!(!fires(&mut index), "a record of the last run is unread");
@@ -300,11 +303,28 @@ mod tests {
         index.advance(8);
         assert!(!fires(&mut index), "the record is unread");
         // The partition is recovered, and has lost the record.
-        index.restart(1, 0, 2);
+        index.restart(2);
         index.note_end(2);
         index.set(Entry::new(ID, 5, 0));
         index.advance(2);
         assert!(fires(&mut index));
+    }
+
+    #[test]
+    fn a_timer_that_fires_during_a_restart_does_not_fire_again() {
+        let mut index = Index::default();
+        let entry = Entry::new(ID, 5, 0);
+        index.restart(1);
+        index.set(entry);
+        index.advance(1);
+        assert_eq!(index.begin_firing(5, 10).entries.len(), 1);
+        index.restart(1);
+        index.remove(entry);
+        index.end_firing();
+        index.note_end(3);
+        index.set(entry);
+        index.advance(1);
+        assert!(!fires(&mut index), "its tombstone is unread");
     }
 
     #[test]
@@ -315,7 +335,7 @@ mod tests {
             index.release(&[id]);
             index.note_end(end);
         };
-        index.restart(0, 0, 0);
+        index.restart(0);
         index.set(Entry::new(ID, 5, 0));
         index.advance(1);
         // The earlier timer is behind an open transaction.

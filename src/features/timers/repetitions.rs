@@ -70,7 +70,7 @@ impl Repetitions {
         }
     }
 
-    /// Notes that the log was opened again with this end. It may have lost records.
+    /// Notes that the log is read again, and has this end. It may have lost records.
     pub(super) fn restart(&mut self, end: Offset) {
         self.checked_ms = None;
         for (_, since) in self.by_id.values_mut() {

@@ -3,28 +3,27 @@
 //! In a `PageCache` topic such a recovery drops records that were visible, and new records then get their offsets. So
 //! **whatever keeps an offset, a record or a result of records between two calls must notice it**, in one of two ways:
 //!
-//! - A cache that can be read again keeps the instance of its log, and starts over when that changes.
+//! - A cache that can be read again keeps the version of its log, and starts over when the log is another one.
 //! - Anything else asks here where the partition was truncated since, and gives up what it has from that offset on.
 //!   The end of the log cannot tell, because the log may have grown again, or been recovered once more.
 //!
 //! Invariant: a truncation is recorded with the partition locked, before any code gets the new log.
 //!
-//! A read-only store records none, because it cannot know where its writer has truncated. Its log only gets a new
-//! instance.
+//! A read-only store records none, because it cannot know where its writer has truncated. Its log only gets a new id.
 
 use crate::base::sync::{Arc, AtomicUsize, Mutex, Ordering, Rank};
 use crate::base::types::Offset;
+use crate::log::LogId;
 
 /// How many truncations a store has had at some moment. Take it before the offsets that it is to guard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct TruncationCount(usize);
 
-/// An end of one instance of a log.
 #[derive(Debug)]
 struct LogEnd {
     topic: Arc<str>,
     partition: i32,
-    instance: u64,
+    id: LogId,
     end: Offset,
 }
 
@@ -53,8 +52,8 @@ impl Default for Truncations {
 
 impl Truncations {
     /// Notes the end of a log that is about to be recovered.
-    pub(crate) fn note_retired(&self, topic: &str, partition: i32, instance: u64, end: Offset) {
-        self.retired.lock().push(LogEnd { topic: topic.into(), partition, instance, end });
+    pub(crate) fn note_retired(&self, topic: &str, partition: i32, id: LogId, end: Offset) {
+        self.retired.lock().push(LogEnd { topic: topic.into(), partition, id, end });
     }
 
     /// Records a truncation if the partition was open before, and had a later end then.
@@ -87,10 +86,10 @@ impl Truncations {
         later.filter(|log| log.is_of(topic, partition)).map(|log| log.end).min()
     }
 
-    /// Returns the lowest offset at which a partition was truncated since it had this instance of its log.
-    pub(crate) fn since_instance(&self, instance: u64, topic: &str, partition: i32) -> Option<Offset> {
+    /// Returns the lowest offset at which a partition was truncated since it had the log with this id.
+    pub(crate) fn since_log(&self, id: LogId, topic: &str, partition: i32) -> Option<Offset> {
         let truncated = self.truncated.lock();
-        let later = truncated.iter().filter(|log| log.instance >= instance);
+        let later = truncated.iter().filter(|log| log.id >= id);
         later.filter(|log| log.is_of(topic, partition)).map(|log| log.end).min()
     }
 }

@@ -12,7 +12,7 @@ use super::gather::gather;
 use crate::base::error::{Error, Result};
 use crate::base::sync::{Arc, Condvar, Mutex, OnceLock};
 use crate::base::types::Offset;
-use crate::log::Log;
+use crate::log::{Log, LogId};
 
 #[derive(Debug, Default)]
 pub(crate) struct SyncWaves {
@@ -49,8 +49,8 @@ struct SyncTarget {
     durable: bool,
 }
 
-/// The errors of logs that could not be synced, by `LogCore::instance`.
-type SyncErrors = BTreeMap<u64, Error>;
+/// The errors of logs that could not be synced.
+type SyncErrors = BTreeMap<LogId, Error>;
 
 impl SyncRequest {
     /// Creates a request to sync everything that was written to these logs so far, whatever the durability of the
@@ -81,7 +81,7 @@ impl SyncRequest {
 
     /// Returns the error if this log could not be synced.
     pub(crate) fn failure_of(&self, log: &Log) -> Option<&Error> {
-        self.sync_errors.get()?.get(&log.instance())
+        self.sync_errors.get()?.get(&log.id())
     }
 }
 
@@ -133,7 +133,7 @@ impl SyncWaves {
             return match target.log.wait_committed(target.end, deadline) {
                 Ok(in_time) => in_time,
                 Err(error) => {
-                    let errors = BTreeMap::from([(target.log.instance(), error)]);
+                    let errors = BTreeMap::from([(target.log.id(), error)]);
                     request.sync_errors.set(Arc::new(errors)).is_ok()
                 }
             };
@@ -207,8 +207,8 @@ fn sync_all_of(wave: &[Arc<SyncRequest>]) -> SyncErrors {
     let mut logs = Vec::from_iter(unreached_targets().map(|target| Arc::clone(&target.log)));
     // One request names each log once.
     if wave.len() > 1 {
-        logs.sort_by_key(|log| log.instance());
-        logs.dedup_by_key(|log| log.instance());
+        logs.sort_by_key(|log| log.id());
+        logs.dedup_by_key(|log| log.id());
     }
     let Some(env) = logs.first().map(|log| &log.env) else { return SyncErrors::new() };
     // A frame replaces the syncs of all these logs by one. If it would often do so, the store gets a journal.
@@ -216,16 +216,16 @@ fn sync_all_of(wave: &[Arc<SyncRequest>]) -> SyncErrors {
     if logs.len() >= 2 && env.journal.takes_frames() {
         env.commit_in_journal(&logs);
     }
-    let mut remaining: BTreeMap<u64, SyncTarget> = BTreeMap::new();
+    let mut remaining: BTreeMap<LogId, SyncTarget> = BTreeMap::new();
     for target in unreached_targets() {
-        remaining.entry(target.log.instance()).or_insert_with(|| target.clone()).include(target);
+        remaining.entry(target.log.id()).or_insert_with(|| target.clone()).include(target);
     }
     let remaining = remaining.into_values().collect();
     let sync_errors: Arc<Mutex<SyncErrors>> = Arc::default();
     let errors = Arc::clone(&sync_errors);
-    // The result is not needed, because each error is collected under the instance of its log.
+    // The result is not needed, because each error is collected under the id of its log.
     let _ = env.pool.for_each(remaining, move |target: &SyncTarget| {
-        target.reach().inspect_err(|error| drop(errors.lock().insert(target.log.instance(), error.clone())))
+        target.reach().inspect_err(|error| drop(errors.lock().insert(target.log.id(), error.clone())))
     });
     std::mem::take(&mut *sync_errors.lock())
 }

@@ -779,12 +779,12 @@ impl<'l> Follower<'l> {
             // the one that it replaces.
             let is_exchanged = opening.bounds.cleaned.exchanges != self.log.compaction.cleaned().exchanges;
             let reuses_unchanged = why == Reload::Names && !is_exchanged && !is_truncated;
-            self.replace_segments(segments, reuses_unchanged);
             self.log.compaction.set_cleaned(opening.bounds.cleaned);
+            self.replace_segments(segments, reuses_unchanged, is_exchanged);
             self.log.ends.log_start.fetch_max(log_start, Ordering::AcqRel);
             self.publish(log_end);
             if is_truncated {
-                self.log.renew_instance();
+                self.log.renew_id();
             }
             state.reloads += 1;
             state.committed_file = None;
@@ -826,13 +826,17 @@ impl<'l> Follower<'l> {
         })
     }
 
-    fn replace_segments(&self, segments: Vec<Arc<Segment>>, reuses_unchanged: bool) {
+    fn replace_segments(&self, segments: Vec<Arc<Segment>>, reuses_unchanged: bool, is_exchanged: bool) {
         if let Some(last) = segments.last() {
             self.log.writer.set_active(last);
             // These segments would keep removed files open.
             self.follow.recent.lock().clear();
         }
-        self.log.segments.take_over(segments, reuses_unchanged);
+        self.log.segments.take_over(segments, reuses_unchanged, || {
+            if is_exchanged {
+                self.log.compaction.note_rewrite();
+            }
+        });
     }
 
     /// Notes that a segment was read, to limit the memory of indexes. The index of a sealed segment that uses no memory

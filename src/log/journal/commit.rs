@@ -348,7 +348,7 @@ impl Journal {
         let mut earlier_segments = Vec::new();
         for (log, end) in ends {
             let new = || JournaledLog { log: Arc::clone(log), first_base: end.segment.base(), end: None };
-            let member = current.logs.entry(log.instance()).or_insert_with(new);
+            let member = current.logs.entry(log.id()).or_insert_with(new);
             if is_durable
                 && let Some(earlier) = member.end.replace(end.clone())
                 && !Arc::ptr_eq(&earlier.segment, &end.segment)

@@ -41,6 +41,7 @@ use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
 use crate::base::types::Offset;
 use crate::disk::{File, HintWriter};
 use crate::format::segment::Segment;
+use crate::log::LogId;
 use format::{FIRST_FRAME, FrameBuilder, Salt, TRAILER_BYTES};
 use sharing::SharedFrames;
 
@@ -162,8 +163,8 @@ struct JournalFile {
     end: usize,
     /// When the first frame was written.
     began_at: Duration,
-    /// The logs with entries, by their instance.
-    logs: BTreeMap<u64, JournaledLog>,
+    /// The logs with entries, by their ids.
+    logs: BTreeMap<LogId, JournaledLog>,
 }
 
 /// A log that has entries in a file.

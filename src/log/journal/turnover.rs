@@ -75,7 +75,7 @@ impl Journal {
 
     /// Removes the entries of a log's segments that begin below `end`, because these are going to be replaced.
     pub(in crate::log) fn release_segments(&self, log: &Log, end: Offset) -> Result<()> {
-        self.release(&log.env, |member| member.log.instance() == log.instance() && member.first_base < end)?;
+        self.release(&log.env, |member| member.log.id() == log.id() && member.first_base < end)?;
         self.release_kept(&log.env, |kept| kept.is(log.topic(), log.partition()))
     }
 

@@ -7,7 +7,7 @@ use super::names::is_for_transactions;
 use crate::base::error::{Error, Result};
 use crate::base::sync::{Arc, AtomicU64, Mutex, Ordering, Rank, RwLock};
 use crate::base::types::Offset;
-use crate::log::LogCore;
+use crate::log::{LogCore, LogPosition};
 
 /// Publishes the outcome of a transaction atomically in all logs of a store.
 #[derive(Debug)]
@@ -29,8 +29,8 @@ pub(crate) struct Decided {
     pub(crate) commits: HashMap<i64, Decision>,
     /// Whether the writer has exited, so that all transactions of this crate that are not in `commits` are aborted.
     pub(crate) is_final: bool,
-    /// For each partition of `__transaction_state`, the instance of its log and the offset up to which it was read.
-    pub(crate) read_to: HashMap<i32, (u64, Offset)>,
+    /// For each partition of `__transaction_state`, the position up to which it was read.
+    pub(crate) read_to: HashMap<i32, LogPosition>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

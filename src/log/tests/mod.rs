@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 mod producers;
+mod replay;
 
 type Opened = (Arc<Log>, Vec<RecoveryEvent>);
 

@@ -4,8 +4,8 @@ use crate::base::config::TopicConfig;
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::disk::{LOCK_FILE, Open};
-use crate::log::Log;
 use crate::log::producers::names;
+use crate::log::{Log, LogVersion};
 use crate::store::StoreInner;
 use crate::topic::catalog;
 
@@ -21,21 +21,19 @@ pub(super) struct Revision {
 
 #[derive(PartialEq)]
 struct LogRevision {
-    instance: u64,
+    version: LogVersion,
     start: Offset,
     end: Offset,
     size_bytes: u64,
-    exchanges: u64,
 }
 
 impl LogRevision {
     fn of(log: &Log) -> Self {
         LogRevision {
-            instance: log.instance(),
+            version: LogVersion::of(log),
             start: log.log_start(),
             end: log.log_end(),
             size_bytes: log.size_bytes(),
-            exchanges: log.compaction.exchanges(),
         }
     }
 }

@@ -300,7 +300,7 @@ fn walk(
             CursorItem::Damage(offsets, _) => {
                 visit(WalkStep::Damage(offsets));
             }
-            CursorItem::Gap(_) | CursorItem::Reopened => {}
+            CursorItem::Gap(_) => {}
         }
     }
     Ok(())

@@ -22,7 +22,7 @@ use crate::base::error::{ErrorKind, Result};
 use crate::base::sync::{Arc, Mutex, Turn};
 use crate::base::types::Offset;
 use crate::log::compact::CompactOptions;
-use crate::log::{Log, sync_below};
+use crate::log::{Log, LogId, sync_below};
 use crate::topic::TopicInner;
 
 /// The limit of needed tombstones that are listed for a partition. Beyond it, all later tombstones are kept.
@@ -40,8 +40,8 @@ pub(super) struct Replacing {
 /// The progress of the search for the records that one partition replaces.
 #[derive(Default)]
 struct SearchProgress {
-    /// The instance of the log to which the progress applies.
-    instance: Option<u64>,
+    /// The log to which the progress applies.
+    log: LogId,
     /// The records below this offset need no further search: none of them is a tombstone that is still needed.
     done_to: Offset,
     /// The other partitions were searched for the keys below this offset.
@@ -108,15 +108,15 @@ impl TopicInner {
     }
 
     /// Calls `work` with the progress of `log`, which says up to which offset the other partitions were searched for
-    /// older records of its keys. For a new instance of the log, the progress begins at the offset that was last saved
+    /// older records of its keys. For a new log, the progress begins at the offset that was last saved
     /// on the disk.
     fn with_progress<T>(&self, log: &Log, work: impl FnOnce(&mut SearchProgress) -> T) -> T {
         let stored = log.compaction.replaced_to();
         let mut partitions = self.growth.replacing.partitions.lock();
         let progress = partitions.entry(log.partition()).or_default();
-        if progress.instance != Some(log.instance()) {
+        if progress.log != log.id() {
             *progress = SearchProgress {
-                instance: Some(log.instance()),
+                log: log.id(),
                 done_to: stored,
                 searched_to: stored,
                 tombstones: NeededTombstones { all_from: stored, ..NeededTombstones::default() },

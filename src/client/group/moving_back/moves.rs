@@ -3,7 +3,7 @@
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::client::group::codec::OffsetValue;
-use crate::client::group::replay::Replay;
+use crate::client::group::replay::StoredOffsets;
 use crate::log::{OpenedLog, PartitionReport, RecoveryEvent, UnsettledEnd};
 
 /// A committed offset that was beyond the end of its partition.
@@ -33,14 +33,14 @@ impl MovedOffset {
     }
 
     /// Returns the committed value, if it is still the one that was found beyond the end.
-    pub(super) fn stored<'r>(&self, replay: &'r Replay) -> Option<&'r OffsetValue> {
+    pub(super) fn stored<'r>(&self, replay: &'r StoredOffsets) -> Option<&'r OffsetValue> {
         let at = replay.record_of(&self.group, &self.topic, self.partition)?;
         let stored = replay.groups.get(&self.group)?.offset(&self.topic, self.partition)?;
         (self.end.applies_to(at) && stored.done_to() == self.from).then_some(stored)
     }
 
     /// Returns `true` if an undecided transaction has a later commit in this partition, which the move would replace.
-    pub(super) fn has_undecided_successor(&self, replay: &Replay) -> bool {
+    pub(super) fn has_undecided_successor(&self, replay: &StoredOffsets) -> bool {
         let mut undecided = replay.undecided_offsets(&self.topic, self.partition);
         undecided.any(|(at, group, _)| group == self.group && !self.end.applies_to(at))
     }
@@ -67,7 +67,11 @@ pub(super) struct UndecidedOffset {
 }
 
 /// Returns the moves of the committed offsets that are beyond an end of `log`.
-pub(super) fn committed_beyond(end: UnsettledEnd, log: &OpenedLog, replay: &Replay) -> Vec<MovedOffset> {
+pub(super) fn committed_beyond(
+    end: UnsettledEnd,
+    log: &OpenedLog,
+    replay: &StoredOffsets,
+) -> Vec<MovedOffset> {
     let behind = replay.behind(&log.topic, log.partition, end.offset);
     let moves = behind.map(|(group, value)| MovedOffset::back_to(end, log, group, value));
     // An inherited end does not apply to the offsets that were committed after its comparison.
@@ -75,7 +79,11 @@ pub(super) fn committed_beyond(end: UnsettledEnd, log: &OpenedLog, replay: &Repl
 }
 
 /// Returns the offsets in undecided transactions that are beyond an end of `log`.
-pub(super) fn undecided_beyond(end: UnsettledEnd, log: &OpenedLog, replay: &Replay) -> Vec<UndecidedOffset> {
+pub(super) fn undecided_beyond(
+    end: UnsettledEnd,
+    log: &OpenedLog,
+    replay: &StoredOffsets,
+) -> Vec<UndecidedOffset> {
     let mut beyond = Vec::new();
     for (at, group, value) in replay.undecided_offsets(&log.topic, log.partition) {
         if end.applies_to(at) && value.done_to() > end.offset {

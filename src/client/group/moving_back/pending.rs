@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::moves::{MovedOffset, UndecidedOffset};
 use crate::base::sync::Arc;
-use crate::client::group::replay::Replay;
+use crate::client::group::replay::StoredOffsets;
 use crate::log::{OpenedLog, PartitionReport};
 
 /// How long the maintenance waits before it repeats a comparison or a write that has failed.
@@ -145,7 +145,7 @@ impl UncomparedLogs {
 
     /// Removes the offsets whose transactions `replay` has seen end, and returns the moves of those that are now the
     /// committed offset of their group.
-    pub(super) fn take_decided(&mut self, replay: &Replay, partition: i32) -> Vec<MovedOffset> {
+    pub(super) fn take_decided(&mut self, replay: &StoredOffsets, partition: i32) -> Vec<MovedOffset> {
         let is_decided = |offset: &mut UndecidedOffset| {
             offset.if_committed.end.offsets_partition == partition && replay.is_decided(offset.at)
         };

@@ -11,7 +11,7 @@ use super::pending::DueLogs;
 use crate::base::error::{ErrorKind, Result, each};
 use crate::base::sync::{Arc, Mutex, callback};
 use crate::client::group::offsets::{Change, Written, partition_count};
-use crate::client::group::replay::{GroupOffsets, Replay};
+use crate::client::group::replay::{GroupOffsets, StoredOffsets};
 use crate::log::{Log, OpenedLog, Purpose, UnsettledEnd};
 use crate::topic::TopicInner;
 
@@ -78,7 +78,7 @@ impl MovingBack<'_> {
     }
 
     /// Compares the offsets in one partition of the offsets topic with the logs that are due and still uncompared.
-    fn queue_moves(&self, replay: &Mutex<Replay>, partition: i32, due: DueLogs) {
+    fn queue_moves(&self, replay: &Mutex<StoredOffsets>, partition: i32, due: DueLogs) {
         // Both locks stay held, so that another thread finds a log either still in `uncompared`, or its offsets already
         // in `unwritten`.
         let replay = replay.lock();
@@ -154,7 +154,7 @@ impl MovingBack<'_> {
     /// threads do this at once, the second finds nothing left to change.
     fn write_moved_of(&self, group: &str) -> Result<()> {
         let settled = Cell::new(Vec::new());
-        let decide = |_: &GroupOffsets, written: &Written, replay: &Replay| {
+        let decide = |_: &GroupOffsets, written: &Written, replay: &StoredOffsets| {
             let mut moves = self.pending().unwritten_of(group);
             // A transaction in doubt may outlast the process. Repeating its records is better than skipping others.
             let is_outcome_near = written.undecided > 0 && written.in_doubt_transactions.is_empty();
