@@ -91,7 +91,7 @@ impl UnsettledFile {
             self.is_due.store(false, Ordering::Release);
             return Ok(());
         }
-        let Some(store) = log.env.hooks() else { return Ok(()) };
+        let Some(store) = log.env.settling.get() else { return Ok(()) };
         self.update(log, || store.unsettled_ends(log.topic(), log.partition))
     }
 

@@ -179,7 +179,7 @@ impl OffsetFiles {
     /// nor has one that an earlier version has filled. So if the disk is still full, this removes the file of high
     /// watermarks, which only a broker reads, and retries.
     pub(super) fn write_for_deletion<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
-        let written = self.env.space.reserve.write(Purpose::Deletion, &mut write);
+        let written = self.env.space.with_reserve(Purpose::Deletion, &mut write);
         if is_disk_full(&written) && self.remove_high_watermarks() { write() } else { written }
     }
 

@@ -103,7 +103,7 @@ impl TopicInner {
             // The tombstone is written by the handler of a job from a queue. Its purpose `ResultOf` may use the margin
             // already. It keeps that purpose, which names the job, so that the write can wait for the commit of the
             // job's worker pool.
-            Purpose::ResultOf(job) if self.env.space.queues.is_read_by(job.pool.group()) => record.purpose,
+            Purpose::ResultOf(job) if self.env.space.has_queue_for(job.pool.group()) => record.purpose,
             Purpose::Records | Purpose::FiredTimer | Purpose::ResultOf(_) => Purpose::Tombstones,
             Purpose::Tombstones | Purpose::Commit | Purpose::Deletion => record.purpose,
         }

@@ -97,7 +97,7 @@ impl Partition {
         if !self.with_log(|log| Skip { log, to: offset }.is_needed())? {
             return Ok(());
         }
-        let store = topic.env.hooks().ok_or(ErrorKind::Closed)?;
+        let store = topic.store.get().ok_or(ErrorKind::Closed)?;
         store.skip_to(topic.name.as_str(), self.number(), offset)
     }
 }

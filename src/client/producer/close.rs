@@ -161,7 +161,7 @@ impl ProducerShared {
 
     fn enter(&self, phase: usize) {
         self.phase.0.fetch_max(phase, Ordering::SeqCst);
-        self.env.space.senders.wake_at_once();
+        self.env.space.interrupt_senders();
     }
 
     /// Returns true if the producer rejects the records of this thread.

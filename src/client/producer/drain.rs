@@ -218,7 +218,7 @@ impl PartitionQueue {
     /// Returns true if the store has freed space since the last attempt to append began.
     #[cold]
     fn has_more_space(&self) -> bool {
-        self.state.lock().removals_at_drain != self.shared.env.space.quota.removals()
+        self.state.lock().removals_at_drain != self.shared.env.space.removals()
     }
 
     /// Appends everything that was sent, when the producer is dropped or shut down. Batches that cannot be appended
@@ -251,7 +251,7 @@ impl PartitionQueue {
         state.draining = true;
         // Remember how often the store has freed space. If this drain finds the disk full, `finish_drain` tells by that
         // count whether space has been freed since.
-        state.removals_at_drain = self.shared.env.space.quota.removals();
+        state.removals_at_drain = self.shared.env.space.removals();
         let _busy = callback::Busy::begin();
         let mut panic = None;
         let outcome = loop {

@@ -4,6 +4,7 @@ use crate::base::error::{Error, Result};
 use crate::base::limits::BATCH_HEADER_BYTES;
 use crate::base::types::Compression;
 use crate::format::record::BatchBuilder;
+use crate::log::BatchSize;
 use crate::topic::appender::seal;
 use crate::topic::{Record, Topic};
 
@@ -18,7 +19,9 @@ pub(crate) fn check_storable(topic: &Topic, partition: i32, record: &Record<'_>)
     let value = record.value;
     let headers = record.all_headers();
     let bytes = BatchBuilder::size_bound(key, value, headers);
-    log.space().check_fits_queue(log.space().stored_bound(bytes + BATCH_HEADER_BYTES, 1))?;
+    log.space().check_fits_queue(
+        log.space().stored_bound(BatchSize { bytes: bytes + BATCH_HEADER_BYTES, records: 1 }),
+    )?;
     let mut builder = BatchBuilder::new(bytes);
     // 0 stands in for the timestamp.
     builder.push(0, key, value, headers).map_err(Error::from)?;

@@ -118,7 +118,7 @@ impl States {
     /// Like [`States::log`], but creates the topic if it does not exist.
     pub(super) fn log_to_write(&self) -> Result<Arc<Log>> {
         if self.topics.find(STATE_TOPIC)?.is_none() {
-            self.env.hooks().ok_or(ErrorKind::Closed)?.create_internal_topic(STATE_TOPIC)?;
+            self.topics.store.get().ok_or(ErrorKind::Closed)?.create_internal_topic(STATE_TOPIC)?;
         }
         self.log()
     }

@@ -60,7 +60,7 @@ impl Log {
         // If the log is a queue under the new settings, register it with the groups that read it.
         self.env.space.queues.add(self);
         self.space().withdraw_exemption();
-        self.env.space.senders.wake();
+        self.env.space.wake_senders();
         self.run_completions();
     }
 

@@ -62,7 +62,7 @@ pub(in crate::log) fn trim_if_overfull(log: &Arc<Log>, deadline: Option<Instant>
     {
         return false;
     }
-    if let Some(store) = log.env.hooks() {
+    if let Some(store) = log.env.reclaim.get() {
         store.apply_retention(log.topic(), log.partition);
     }
     if log.segments.first_base() == first_base {

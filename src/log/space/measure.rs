@@ -38,12 +38,12 @@ impl LogEnv {
     pub(crate) fn retry_on_full_disk<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
         loop {
             // A count of deletions, which reveals whether another thread has freed space since this attempt.
-            let removals_before = self.space.quota.removals();
+            let removals_before = self.space.removals();
             let written = write();
             if !is_disk_full(&written) {
                 return written;
             }
-            if !self.free_space(Need::Disk) && self.space.quota.removals() == removals_before {
+            if !self.free_space(Need::Disk) && self.space.removals() == removals_before {
                 return written;
             }
         }
@@ -59,6 +59,14 @@ impl LogEnv {
     /// block.
     pub(crate) fn free_space_if_tight(&self) {
         self.free_space_for(0, Need::Soon);
+    }
+
+    /// Commits are never refused for a size limit, so from time to time they free space themselves.
+    pub(crate) fn free_space_after_excess(&self) {
+        if self.space.quota.take_excess() {
+            let smallest_write_bytes = 1;
+            self.free_space_before_write(smallest_write_bytes);
+        }
     }
 
     /// Like [`LogEnv::free_space_before_write`]. `at_limit` says how urgent space is if the bytes exceed a limit.
@@ -92,12 +100,15 @@ impl LogEnv {
     }
 
     /// Frees space if the store is tight, and returns an error unless the limits would then admit `bytes` to this
-    /// compacted topic. Claims nothing. Only for callers that may block.
-    pub(crate) fn admit_unclaimed(&self, topic: &str, bytes: u64) -> Result<()> {
+    /// compacted topic, and leave one of `parts` parts free. Claims nothing. Only for callers that may block.
+    pub(crate) fn admit_unclaimed(&self, topic: &str, bytes: u64, parts: u64) -> Result<()> {
         let quota = &self.space.quota;
+        self.measure_if_due();
+        let Some(scale) = quota.scale() else { return Ok(()) };
+        let bytes = bytes + scale / parts;
         self.free_space_before_write(bytes);
         if !quota.has_capacity(bytes)
-            && let Some(store) = self.hooks()
+            && let Some(store) = self.reclaim.get()
         {
             let exceptions =
                 Exceptions { credit_bytes: store.credit_of(topic, Scan::WholeLog), ..Exceptions::default() };
@@ -110,7 +121,7 @@ impl LogEnv {
 
     #[cold]
     fn free_space(&self, need: Need) -> bool {
-        !callback::is_inside() && self.hooks().is_some_and(|store| store.free_space(need))
+        !callback::is_inside() && self.reclaim.get().is_some_and(|store| store.free_space(need))
     }
 
     // ───────── measuring
@@ -133,7 +144,7 @@ impl LogEnv {
     /// Queries the free space of the disk, and updates the size limit that follows from it. No lock may be held.
     #[cold]
     pub(crate) fn measure_disk(&self) {
-        let count_records = || self.hooks().map(|store| store.record_bytes());
+        let count_records = || self.reclaim.get().map(|store| store.record_bytes());
         self.space.quota.measure_disk(&|| self.storage.free_bytes(&self.root), &count_records);
         self.end_refusal_if_over();
     }
@@ -159,13 +170,26 @@ impl LogEnv {
         if quota.limit().is_some()
             && !callback::is_inside()
             && quota.take_measurement()
-            && let Some(store) = self.hooks()
+            && let Some(store) = self.reclaim.get()
         {
             store.measure_space();
         }
     }
 
     // ───────── what fits
+
+    /// Returns how many bytes the store can still take for the work on a backlog, if it has a limit.
+    pub(crate) fn capacity_for_backlog(&self) -> Option<u64> {
+        // After a start, the limit of the disk is unknown until it is measured.
+        self.measure_if_due();
+        self.space.quota.capacity_for_backlog()
+    }
+
+    /// Measures the disk, because another program may have filled it.
+    pub(crate) fn is_disk_nearly_full(&self) -> bool {
+        self.measure_disk();
+        self.space.reserve.is_short() || self.space.quota.is_disk_tight()
+    }
 
     /// Returns true unless the disk is known to have less free space than this. The headroom counts as free, because it
     /// is kept for the copies that a compaction writes.

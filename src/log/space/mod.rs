@@ -6,7 +6,8 @@
 //! | `quota` | the size limits of the store, and what counts for them |
 //! | `measure` | when the disk is queried, and when space is freed |
 //! | `purpose` | which writes may exceed a limit |
-//! | `capacity` | whether one batch is accepted, and how its sender waits |
+//! | `capacity` | whether one batch fits, and how space is freed for it |
+//! | `capacity::claim` | what a sender does if it does not fit; all senders enter here |
 //! | `capacity::bounded` | which topics are exempt from the default headroom, because their own limit fits |
 //! | `capacity::replaced` | whether a limit puts a compaction off, and by how much the topic may exceed it instead |
 //! | `queues` | which groups read a queue, and when they commit early |
@@ -31,20 +32,22 @@ pub(crate) mod reserve;
 
 use std::path::Path;
 
+use crate::base::error::Result;
 use crate::base::failures::Failures;
 use crate::base::sync::{Arc, Mutex};
 use crate::disk::Storage;
 use capacity::wait::WaitingSenders;
 use measure::Refusal;
+use purpose::Purpose;
 use queues::Queues;
 use quota::Quota;
 use reserve::Reserve;
 
-/// The state of these rules that all logs of a store share.
+/// The state of these rules that all logs of a store share. Only `log` and `store` use its fields.
 pub(crate) struct StoreSpace {
     pub(crate) quota: Arc<Quota>,
     pub(crate) reserve: Reserve,
-    pub(crate) queues: Queues,
+    pub(super) queues: Queues,
     pub(crate) senders: WaitingSenders,
     /// `None` unless the store's failures list a refusal.
     refusal: Mutex<Option<Refusal>>,
@@ -62,5 +65,36 @@ impl StoreSpace {
             senders: WaitingSenders::default(),
             refusal: Mutex::default(),
         }
+    }
+
+    /// See [`Reserve::write`].
+    #[inline]
+    pub(crate) fn with_reserve<T>(
+        &self,
+        purpose: Purpose<'_>,
+        write: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
+        self.reserve.write(purpose, write)
+    }
+
+    /// See [`Reserve::keep_for_inbox`].
+    pub(crate) fn keep_reserve_for_inbox(&self) -> Result<()> {
+        self.reserve.keep_for_inbox()
+    }
+
+    /// Returns a number that changes whenever the store frees space.
+    #[inline]
+    pub(crate) fn removals(&self) -> u64 {
+        self.quota.removals()
+    }
+
+    /// See [`Quota::hold`].
+    pub(crate) fn hold_deleted(&self) {
+        self.quota.hold();
+    }
+
+    /// See [`Quota::release`].
+    pub(crate) fn release_deleted(&self) -> bool {
+        self.quota.release()
     }
 }

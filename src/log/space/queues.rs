@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use super::StoreSpace;
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, Weak};
 use crate::log::Log;
 
@@ -10,7 +11,7 @@ use crate::log::Log;
 const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Debug, Default)]
-pub(crate) struct Queues {
+pub(in crate::log) struct Queues {
     /// The logs that are or were queues of each group.
     by_group: Mutex<BTreeMap<String, Arc<Vec<Weak<Log>>>>>,
     /// Whether the store has had a queue. It is read without the lock.
@@ -38,29 +39,30 @@ impl Queues {
         }
         self.any.store(true, Ordering::Relaxed);
     }
+}
 
-    /// Returns true if the group has a queue.
-    pub(crate) fn is_read_by(&self, group: &str) -> bool {
+impl StoreSpace {
+    pub(crate) fn has_queue_for(&self, group: &str) -> bool {
         self.has_queue(group, &|log| log.queue_bytes().is_some())
     }
 
     /// Returns true if senders wait for the commits of this group, or soon will.
-    pub(crate) fn is_tight_for(&self, group: &str) -> bool {
+    pub(crate) fn has_tight_queue_for(&self, group: &str) -> bool {
         self.has_queue(group, &|log| log.space().is_tight_queue())
     }
 
     /// Returns true if `predicate` holds for an open log that keeps records for `group`.
     fn has_queue(&self, group: &str, predicate: &dyn Fn(&Arc<Log>) -> bool) -> bool {
-        if !self.any.load(Ordering::Relaxed) {
+        if !self.queues.any.load(Ordering::Relaxed) {
             return false;
         }
-        let Some(logs) = self.by_group.lock().get(group).cloned() else { return false };
+        let Some(logs) = self.queues.by_group.lock().get(group).cloned() else { return false };
         let mut logs = logs.iter().filter_map(Weak::upgrade);
         logs.any(|log| log.is_in_use() && predicate(&log) && log.is_held_for(group))
     }
 
     /// Shortens the time between two commits of a group, if senders depend on them.
     pub(crate) fn commit_interval(&self, interval: Duration, group: &str) -> Duration {
-        if self.is_tight_for(group) { interval.min(COMMIT_INTERVAL) } else { interval }
+        if self.has_tight_queue_for(group) { interval.min(COMMIT_INTERVAL) } else { interval }
     }
 }

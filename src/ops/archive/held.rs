@@ -21,7 +21,7 @@ impl HeldSegments {
     /// Begins to hold a new cut, and releases the previous one. Call this before the cut is taken.
     pub(super) fn begin(&self, env: &LogEnv) {
         self.release(env);
-        env.space.quota.hold();
+        env.space.hold_deleted();
         *self.0.lock() = Some(Vec::new());
     }
 
@@ -46,7 +46,7 @@ impl HeldSegments {
         let Some(segments) = self.0.lock().take() else { return false };
         let is_freed = exclusively_held_bytes(&segments) > 0;
         drop(segments);
-        env.space.quota.release() || is_freed
+        env.space.release_deleted() || is_freed
     }
 
     /// Returns the size of the pinned segments that a writable store has deleted.

@@ -141,7 +141,7 @@ impl Server {
     fn keep_reserve(&self, listing: &Listing) {
         // Wait until the inbox is empty, because a request may still need the space that its caller has freed.
         if listing.files.is_empty() {
-            self.report("spare file", &self.store.env().space.reserve.keep_for_inbox());
+            self.report("spare file", &self.store.env().space.keep_reserve_for_inbox());
         }
     }
 

@@ -184,7 +184,7 @@ impl MovingBack<'_> {
             return Ok(());
         }
         let update = || log.unsettled.update(log, || self.unsettled_ends(log.topic(), log.partition()));
-        self.groups.env.space.reserve.write(Purpose::Commit, update)
+        self.groups.env.space.with_reserve(Purpose::Commit, update)
     }
 
     /// Removes the persisted ends of all logs, if nothing is left to compare or to move.

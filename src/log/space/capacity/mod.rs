@@ -13,6 +13,7 @@
 //! - A sender that does not wait causes a sync only of a compacted topic, or if records are deleted after it.
 
 mod bounded;
+pub(in crate::log) mod claim;
 mod replaced;
 mod stall;
 pub(in crate::log) mod wait;
@@ -24,12 +25,12 @@ use super::quota::{Exceptions, StoreAllowance};
 use crate::base::config::TopicConfig;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::{Arc, AtomicU64, Mutex, Ordering, callback};
-use crate::format::record::Sealed;
 use crate::log::Log;
 use crate::log::env::cleaner::CleanerWork;
 use crate::log::env::hooks::{Need, Scan};
 use crate::log::sizes::queue_segment_bytes;
 use bounded::Exemption;
+use claim::BatchSize;
 pub(crate) use replaced::Credit;
 use replaced::Replaced;
 use stall::Stall;
@@ -102,7 +103,7 @@ impl Allowance {
         if log.is_held_for(group) {
             allowance.in_queue = in_own_queue;
         }
-        if log.env.space.queues.is_read_by(group) {
+        if log.env.space.has_queue_for(group) {
             allowance.in_store = StoreAllowance::Margin { extra_bytes: 0 };
         }
         allowance
@@ -122,13 +123,14 @@ impl CapacityClaim {
     /// Returns true if the claim covers a batch of this size before compression and encryption.
     #[inline]
     pub(crate) fn holds(&self, bytes: usize, records: u32) -> bool {
-        self.log.space().stored_bound(bytes, records) <= self.bytes
+        self.log.space().stored_bound(BatchSize { bytes, records }) <= self.bytes
     }
 
     /// Like [`CapacityClaim::holds`], but enlarges the claim if that is possible without waiting.
     #[inline]
     pub(crate) fn grow_to(&mut self, bytes: usize, records: u32, purpose: Purpose<'_>) -> bool {
-        self.holds(bytes, records) || self.grow(self.log.space().stored_bound(bytes, records), purpose)
+        self.holds(bytes, records)
+            || self.grow(self.log.space().stored_bound(BatchSize { bytes, records }), purpose)
     }
 
     /// Enlarges the claim to `bytes`, and by a quarter more for the next records if possible. Returns false if it
@@ -161,7 +163,7 @@ impl CapacityClaim {
         if !space.has_capacity(bytes, batch_bytes, allowance, self.exceptions, wait) {
             return false;
         }
-        space.claim(bytes);
+        space.count_claimed(bytes);
         // A concurrent sender may have claimed the same capacity since the first check. 0 bytes are asked for, because
         // this sender's own are counted now.
         if !space.has_capacity(0, batch_bytes, allowance, self.exceptions, wait) {
@@ -183,43 +185,17 @@ impl Drop for CapacityClaim {
     }
 }
 
-/// A write of an async task that was refused before any space was freed for it.
-#[derive(Debug)]
-pub(crate) struct Shortage {
-    log: Arc<Log>,
-    bytes: u64,
-    purpose: Purpose<'static>,
-}
-
-impl Shortage {
-    /// Frees space as the sender would, if it could block. Returns true if its write fits now.
-    pub(crate) fn free_space(&self, append_lingering: &dyn Fn()) -> bool {
-        let wait = CapacityWait::of_thread(Duration::ZERO);
-        self.log.space().attempt(self.bytes, self.purpose, &wait, append_lingering).is_ok()
-    }
-}
-
 /// Grants claims on the capacity of a log.
 pub(crate) struct Space<'l> {
     pub(in crate::log) log: &'l Arc<Log>,
 }
 
 impl Space<'_> {
-    /// Measures the store's size and free space if that is due, and returns true if records need a [`CapacityClaim`].
-    /// No lock may be held.
+    /// Returns an upper bound for the stored size of batches, including the overhead of encryption.
     #[inline]
-    pub(crate) fn is_limited(&self) -> bool {
-        self.log.env.measure_if_due();
-        if self.log.env.space.quota.is_disk_tight() {
-            self.review_exemption();
-        }
-        self.log.queue_bytes().is_some() || self.log.env.space.quota.is_limited()
-    }
-
-    /// Returns an upper bound for the stored size of a batch, including the overhead of encryption.
-    #[inline]
-    pub(crate) fn stored_bound(&self, bytes: usize, records: u32) -> u64 {
-        bytes as u64 + if self.log.is_encrypted() { u64::from(records) * ENCRYPTION_BYTES } else { 0 }
+    pub(crate) fn stored_bound(&self, size: BatchSize) -> u64 {
+        size.bytes as u64
+            + if self.log.is_encrypted() { u64::from(size.records) * ENCRYPTION_BYTES } else { 0 }
     }
 
     // ───────── the limits
@@ -231,7 +207,7 @@ impl Space<'_> {
         self.log.demand.claimed.load(Ordering::SeqCst) + self.log.size_bytes()
     }
 
-    fn claim(&self, bytes: u64) {
+    fn count_claimed(&self, bytes: u64) {
         self.log.demand.claimed.fetch_add(bytes, Ordering::SeqCst);
         self.log.env.space.quota.claim(bytes);
     }
@@ -300,7 +276,7 @@ impl Space<'_> {
             return Exceptions::default();
         }
         self.review_exemption();
-        let Some(store) = env.hooks() else { return Exceptions::default() };
+        let Some(store) = env.reclaim.get() else { return Exceptions::default() };
         if is_admitted() {
             return Exceptions::default();
         }
@@ -375,139 +351,7 @@ impl Space<'_> {
         }
     }
 
-    // ───────── claiming capacity
-
-    /// Claims `bytes` if the capacity is free now. It neither waits nor frees space. No lock may be held.
-    pub(crate) fn try_claim(
-        &self,
-        bytes: u64,
-        purpose: Purpose<'_>,
-        wait: Option<&CapacityWait>,
-    ) -> Option<CapacityClaim> {
-        let exceptions = self.exceptions_for(bytes, purpose, wait);
-        let mut claim = CapacityClaim { log: Arc::clone(self.log), bytes: 0, exceptions };
-        claim.add_for(bytes, purpose, wait).then_some(claim)
-    }
-
-    /// Claims `bytes` with the larger allowance of the oldest unfinished job, if `job` is that one.
-    fn try_claim_for_oldest(&self, bytes: u64, job: &Handling, wait: &CapacityWait) -> Option<CapacityClaim> {
-        if !job.pool.has_oldest(job.worker) {
-            return None;
-        }
-        let mut claim =
-            CapacityClaim { log: Arc::clone(self.log), bytes: 0, exceptions: Exceptions::default() };
-        let allowance = Allowance::of_job(job, self.log, QueueAllowance::OldestJob);
-        claim.add(bytes, allowance, Some(wait)).then_some(claim)
-    }
-
-    /// Makes one attempt to claim `bytes`. If the capacity is not free, it registers `wait` as a waiter of the log if
-    /// waiting can help, frees space, and tries again. After a refusal, `wait` records whether the sender should wait
-    /// and retry. `append_lingering` appends the rows that wait in the producers of the store.
-    pub(crate) fn attempt(
-        &self,
-        bytes: u64,
-        purpose: Purpose<'_>,
-        wait: &CapacityWait,
-        append_lingering: &dyn Fn(),
-    ) -> Result<CapacityClaim> {
-        self.check_fits_queue(bytes)?;
-        let try_claim = || self.try_claim(bytes, purpose, Some(wait));
-        if let Some(claim) = try_claim() {
-            return Ok(claim);
-        }
-        let job = Handling::of(purpose);
-        let readers_can_free_space =
-            self.log.queue_bytes().is_some() && !self.lacks_only_disk_space(bytes, wait);
-        // Ask whether the job's worker pool is about to commit, which lets the queue delete records. Ask before space
-        // is freed: in the other order, a commit between the two steps would be missed by both.
-        let awaits_own_commit = job.as_ref().is_some_and(|job| self.awaits_commit_of(job));
-        let is_pool_stopping = job.as_ref().is_some_and(|job| job.ends_at_stop && job.pool.is_stop_asked());
-        // Waiting helps only if a commit can free space. A job whose pool is stopping does not wait, nor does a
-        // callback.
-        let may_wait =
-            (readers_can_free_space || awaits_own_commit) && !is_pool_stopping && !callback::is_inside();
-        let was_waiting = wait.has_begun();
-        let is_waiting = may_wait && wait.join(self.log, bytes);
-        if !is_waiting {
-            wait.leave(self.log);
-        }
-
-        // An async task must not block. Maintenance frees the space of a queue while it waits, and that of the store
-        // after its refusal.
-        let is_left_to_maintenance = wait.is_of_task() && (readers_can_free_space || !is_waiting);
-        let mut claim = None;
-        if !is_left_to_maintenance {
-            let leads_to_deletion = matches!(purpose, Purpose::Tombstones | Purpose::FiredTimer);
-            let need = if leads_to_deletion { Need::Urgent } else { Need::Now };
-            self.free_space(bytes, is_waiting, need, append_lingering, &mut || {
-                claim = try_claim();
-                claim.is_some()
-            });
-        }
-        self.log.check_writable()?;
-        if let Some(claim) = claim.or_else(try_claim) {
-            return Ok(claim);
-        }
-        // The oldest unfinished job of a worker pool may exceed the limit, because no space is freed until it finishes.
-        // That is the last resort. It is not used while the sender waits for a commit of its pool, or has only just
-        // begun to wait for maintenance to free space.
-        let has_freed_space = !is_left_to_maintenance || was_waiting;
-        let may_fit_within_limit = is_waiting && (awaits_own_commit || !has_freed_space);
-        if let Some(job) = &job
-            && !may_fit_within_limit
-            && let Some(claim) = self.try_claim_for_oldest(bytes, job, wait)
-        {
-            return Ok(claim);
-        }
-        let refusal = self.refuse(bytes);
-        if is_left_to_maintenance {
-            wait.note_shortage(Shortage { log: Arc::clone(self.log), bytes, purpose: purpose.without_job() });
-        } else {
-            self.log.env.report_refusal(bytes, &refusal);
-        }
-        Err(refusal)
-    }
-
-    /// Returns true if only the disk's headroom refuses these bytes. A sender to a queue does not wait in that case,
-    /// because the queue's readers may be unable to free disk space.
-    fn lacks_only_disk_space(&self, bytes: u64, wait: &CapacityWait) -> bool {
-        let quota = &self.log.env.space.quota;
-        !self.store_has_capacity(bytes)
-            && quota.store_has_capacity(bytes)
-            && self.queue_has_capacity(bytes, bytes, QueueAllowance::Limit, Some(wait))
-    }
-
-    /// Returns true if the pool of a job is about to commit records of a queue, which can free space.
-    fn awaits_commit_of(&self, job: &Handling) -> bool {
-        self.log.env.space.queues.is_read_by(job.pool.group()) && job.pool.will_commit()
-    }
-
-    /// Claims `bytes`, and frees space for them if necessary. Waits for up to `timeout` if that can help.
-    pub(crate) fn claim_capacity(
-        &self,
-        bytes: u64,
-        purpose: Purpose<'_>,
-        timeout: Duration,
-    ) -> Result<CapacityClaim> {
-        let wait = CapacityWait::of_thread(timeout);
-        // Appending the batches of producers calls their hooks, and this caller may hold the lock of an event store.
-        wait.repeat(|| self.attempt(bytes, purpose, &wait, &|| {}))
-    }
-
-    /// Claims capacity for sealed batches, without waiting. Returns `None` if no size limit applies.
-    pub(crate) fn claim_capacity_for(
-        &self,
-        batches: &[Sealed],
-        purpose: Purpose<'_>,
-    ) -> Result<Option<CapacityClaim>> {
-        if batches.is_empty() || !self.is_limited() {
-            return Ok(None);
-        }
-        let bound =
-            |batch: &Sealed| self.stored_bound(batch.bytes().len(), batch.header().count.unsigned_abs());
-        let bytes = batches.iter().map(bound).sum();
-        self.claim_capacity(bytes, purpose, Duration::ZERO).map(Some)
-    }
+    // ───────── freeing space
 
     /// Frees space for `bytes`. If the log is a queue, this first deletes the records that its consumer groups have
     /// finished. Then it deletes what a full store may delete. `sender_waits` says that the sender will wait for the
@@ -532,7 +376,7 @@ impl Space<'_> {
             return;
         }
         if self.log.queue_bytes().is_some()
-            && let Some(store) = env.hooks()
+            && let Some(store) = env.reclaim.get()
         {
             let bytes_fit =
                 || self.has_capacity(bytes, bytes, Allowance::default(), Exceptions::default(), None);
@@ -580,7 +424,7 @@ impl Space<'_> {
 
     /// Returns the error for refused records. In a queue it records the refusal, which makes the readers commit early.
     #[cold]
-    pub(crate) fn refuse(&self, bytes: u64) -> Error {
+    fn refuse(&self, bytes: u64) -> Error {
         let quota = &self.log.env.space.quota;
         let Some(max_bytes) = self.log.queue_bytes() else { return quota.full(bytes) };
         self.note_refusal(bytes);

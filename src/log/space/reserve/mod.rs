@@ -130,7 +130,7 @@ impl Reserve {
     /// Calls `write`, unless a part of the reserve is missing that its purpose may not use. If the disk is full,
     /// deletes the parts that the purpose may use, one at a time, and retries `write` after each.
     #[inline]
-    pub(crate) fn write<T>(&self, purpose: Purpose<'_>, mut write: impl FnMut() -> Result<T>) -> Result<T> {
+    pub(super) fn write<T>(&self, purpose: Purpose<'_>, mut write: impl FnMut() -> Result<T>) -> Result<T> {
         let usable_parts = match purpose {
             Purpose::Records | Purpose::FiredTimer | Purpose::ResultOf(_) => 0,
             Purpose::Tombstones => 1,
@@ -231,7 +231,7 @@ impl Reserve {
 
     /// Restores the reserve for the inbox, even in a small store. Another process may have used it up to write a
     /// request.
-    pub(crate) fn keep_for_inbox(&self) -> Result<()> {
+    pub(super) fn keep_for_inbox(&self) -> Result<()> {
         let Some(files) = &self.files else { return Ok(()) };
         let users = self.users.lock();
         if *users > 0 {
