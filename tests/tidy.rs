@@ -7,7 +7,8 @@
 //! - There is no unfinished code, no commented-out code, no line that is too long, and each file begins with
 //!   a doc comment.
 //! - Features reach the logs of a topic only through `topic/internal.rs`.
-//! - No two files import each other, and the features of a log do not add methods to `Log`.
+//! - Only `log/` knows how a log changes and how it is replayed, and only `log/` and `store/` see the parts of space.
+//! - No imports form a circle, and the features of a log do not add methods to `Log`.
 //! - Only a few files tell an unreadable block from other errors.
 //! - No test sleeps. It waits for an event or uses a manual clock.
 //!
@@ -129,6 +130,7 @@ fn check(path: &str, text: &str) -> Vec<String> {
     if in_src {
         layers::check(path, &shipped, &mut say);
         internal_interface(path, &shipped, &mut say);
+        written_once(path, &shipped, &mut say);
         file_system(path, &shipped, &mut say);
         failed_reads(path, &shipped, &mut say);
         systems(path, &shipped, &mut say);
@@ -176,6 +178,29 @@ fn internal_interface(path: &str, shipped: &str, say: &mut impl FnMut(usize, Str
     lines.dedup();
     for line in lines {
         say(line, "a feature reaches into the core: add a method to topic/internal.rs".into());
+    }
+}
+
+/// Finds code that uses the parts of a rule which is written in another place.
+fn written_once(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
+    const RULES: [(&[&str], &[&str], &str); 3] = [
+        (&["features"], &["LogId", "exchanges", "rewrites", "sparse_below"], "compare a LogVersion"),
+        (&["features", "client/txn"], &["CursorItem"], "use a Replay"),
+        (
+            &["client", "topic", "features", "ops"],
+            &["space.quota", "space.reserve", "space.queues", "space.senders"],
+            "use Space::claim, or a method of StoreSpace",
+        ),
+    ];
+    for (folders, words, advice) in RULES {
+        if !folders.iter().any(|folder| path.starts_with(&format!("src/{folder}/"))) {
+            continue;
+        }
+        for word in words {
+            for line in lines_with(shipped, word) {
+                say(line, format!("{word} is a part of a rule in log/: {advice}"));
+            }
+        }
     }
 }
 
@@ -522,6 +547,17 @@ fn features_use_only_the_internal_interface() {
         assert_none("src/ops/archive/capture.rs", body);
     }
     assert_none("src/features/events/read.rs", "fn f() { self.inner.partition.opened()?.log_end() }");
+}
+
+#[test]
+fn the_rules_for_versions_replays_and_space_stay_in_the_log() {
+    assert_one("src/features/timers/mod.rs", "fn f() { compaction.exchanges() }", "compare a LogVersion");
+    assert_one("src/features/events/heads.rs", "struct End(LogId);", "compare a LogVersion");
+    assert_one("src/client/txn/follow.rs", "fn f(item: CursorItem) {}", "use a Replay");
+    assert_none("src/topic/range.rs", "fn f(item: CursorItem, id: LogId) {}");
+    assert_one("src/ops/archive/held.rs", "fn f() { env.space.quota.hold() }", "use Space::claim");
+    assert_none("src/ops/archive/held.rs", "fn f() { env.space.hold_deleted() }");
+    assert_none("src/store/space.rs", "fn f() { env.space.quota.used() }");
 }
 
 #[test]

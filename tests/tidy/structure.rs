@@ -1,6 +1,6 @@
 //! Rules about several files of `src/` together.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
 use std::path::Path;
 
@@ -85,42 +85,67 @@ fn definition(
     module
 }
 
-/// Returns the pairs of modules that use each other's items, unless one is inside the other.
-fn mutual_imports(modules: &BTreeMap<ItemPath, String>) -> Vec<String> {
+type Imports = BTreeMap<ItemPath, BTreeSet<ItemPath>>;
+
+/// Returns the modules that each module names in its paths, and those that define the items. A module and the modules
+/// inside it may use each other, so these imports are left out.
+fn imports(modules: &BTreeMap<ItemPath, String>) -> Imports {
     let all =
         &modules.iter().map(|(module, code)| (module.clone(), paths_in(code))).collect::<BTreeMap<_, _>>();
-    let of = |(module, paths): (&ItemPath, &Vec<(String, ItemPath)>)| -> Vec<_> {
-        paths.iter().map(|(_, path)| (module.clone(), definition(all, module, path, 8))).collect()
+    let of = |(module, paths): (&ItemPath, &Vec<(String, ItemPath)>)| {
+        let used = paths.iter().flat_map(|(_, path)| [0, 8].map(|steps| definition(all, module, path, steps)));
+        let is_apart = |other: &ItemPath| !other.starts_with(module) && !module.starts_with(other);
+        (module.clone(), used.filter(is_apart).collect())
     };
-    let imports: BTreeSet<(ItemPath, ItemPath)> = all.iter().flat_map(of).collect();
-    let mutual = imports
-        .iter()
-        .filter(|(a, b)| a < b && !b.starts_with(a) && imports.contains(&(b.clone(), a.clone())));
-    mutual.map(|(a, b)| format!("{} and {}", a.join("::"), b.join("::"))).collect()
+    all.iter().map(of).collect()
+}
+
+/// Returns the shortest circle of imports through `first`, among those that have no module before it.
+fn circle_from(first: &ItemPath, imports: &Imports) -> Option<String> {
+    let mut seen = BTreeSet::new();
+    let mut chains = VecDeque::from([(first, first.join("::"))]);
+    while let Some((module, chain)) = chains.pop_front() {
+        for next in imports.get(module).into_iter().flatten() {
+            if next == first {
+                return Some(chain);
+            }
+            if next > first && seen.insert(next) {
+                chains.push_back((next, format!("{chain} and {}", next.join("::"))));
+            }
+        }
+    }
+    None
+}
+
+fn circles(modules: &BTreeMap<ItemPath, String>) -> Vec<String> {
+    let imports = imports(modules);
+    imports.keys().filter_map(|first| circle_from(first, &imports)).collect()
 }
 
 #[test]
-fn no_two_files_import_each_other() {
-    assert_eq!(
-        mutual_imports(&modules()),
-        [""; 0],
-        "move what both need into one of them, or into a third file"
-    );
+fn no_imports_form_a_circle() {
+    assert_eq!(circles(&modules()), [""; 0], "move what they all need into one of them, or into another file");
+}
+
+fn circles_in(files: &[(&str, &str)]) -> Vec<String> {
+    let module = |(name, code): &(&str, &str)| (name.split("::").map(str::to_owned).collect(), (*code).to_owned());
+    circles(&files.iter().map(module).collect())
 }
 
 #[test]
 fn mutual_imports_are_found_through_groups_paths_and_exports() {
-    let found = |a: &str, b: &str| {
-        let files = [("m", "pub use a::{A, Old as New};"), ("m::a", a), ("m::b", b)];
-        mutual_imports(
-            &files
-                .map(|(name, code)| (name.split("::").map(str::to_owned).collect(), code.to_owned()))
-                .into(),
-        )
-    };
+    let found = |a, b| circles_in(&[("m", "pub use a::{A, Old as New};"), ("m::a", a), ("m::b", b)]);
     assert_eq!(found("use super::b::B;", "use crate::m::{self, a::{self, A}};"), ["m::a and m::b"]);
     assert_eq!(found("fn f() { crate::m::b::g() }", "use super::New;"), ["m::a and m::b"]);
     assert_eq!(found("use super::b::B;", "use super::M;\npub(in crate::m::a) fn f() {}"), [""; 0]);
+}
+
+#[test]
+fn long_circles_are_found_and_those_through_the_module_that_exports_an_item() {
+    let long = [("a", "use crate::b::B;"), ("b", "use crate::c::C;"), ("c", "use crate::a::A;")];
+    assert_eq!(circles_in(&long), ["a and b and c"]);
+    let exported = [("a", "use crate::b::C;"), ("b", "use crate::a::A;\npub use c::C;"), ("b::c", "")];
+    assert_eq!(circles_in(&exported), ["a and b"]);
 }
 
 #[test]
