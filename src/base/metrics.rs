@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use crate::base::sync::{Arc, AtomicU64, Mutex, Ordering, Weak};
+use crate::base::sync::{Arc, AtomicU64, Mutex, Ordering, WeakList};
 
 /// Opens a `tracing` span that lasts until the end of the block. Does nothing without the feature.
 ///
@@ -115,25 +115,16 @@ impl Drop for Pin {
 /// The pins of all partitions of a store. A deleted topic is included while readers keep some of its bytes
 /// alive.
 #[derive(Debug, Default)]
-pub(crate) struct AllPins {
-    all: Mutex<Vec<Weak<Pins>>>,
-}
+pub(crate) struct AllPins(Mutex<WeakList<Pins>>);
 
 impl AllPins {
     /// Creates the pins of a partition that was opened.
     pub(crate) fn add(&self) -> Arc<Pins> {
-        let pins = Arc::new(Pins::default());
-        let mut all = self.all.lock();
-        // Before the vector grows, drop the entries of pins that are gone.
-        if all.len() == all.capacity() {
-            all.retain(|pins| pins.strong_count() > 0);
-        }
-        all.push(Arc::downgrade(&pins));
-        pins
+        self.0.lock().add(Pins::default())
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.all.lock().iter().filter_map(Weak::upgrade).map(|pins| pins.bytes()).sum()
+        self.0.lock().all().iter().map(|pins| pins.bytes()).sum()
     }
 }
 
@@ -337,6 +328,6 @@ mod tests {
         for _ in 0..1_000 {
             all.add();
         }
-        assert!(all.all.lock().capacity() < 100, "gone partitions are forgotten");
+        assert!(all.0.lock().len() < 100, "gone partitions are forgotten");
     }
 }

@@ -1,5 +1,5 @@
 //! What all layers use: errors, settings, small types, clocks, metrics, locks and system calls. This folder imports no
-//! other one, and its modules may import each other.
+//! other one.
 
 #[cfg(test)]
 pub(crate) mod cases;
@@ -13,4 +13,5 @@ pub(crate) mod random;
 pub(crate) mod sync;
 pub(crate) mod sys;
 pub(crate) mod time;
+mod topic_partition;
 pub(crate) mod types;

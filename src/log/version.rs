@@ -6,10 +6,9 @@
 //! | an offset | a [`LogPosition`] | compactions and erasures too |
 //! | offsets of many partitions | a [`TruncationCount`](super::TruncationCount) | every recovery that drops nothing |
 
-use crate::base::error::Result;
 use crate::base::sync::{AtomicU64, Ordering};
 use crate::base::types::Offset;
-use crate::log::{Log, ReadOptions};
+use crate::log::Log;
 
 /// Identifies a log among all that the store has opened. A recovery opens the partition's log again, with a greater id.
 /// The default is the id of no log.
@@ -76,15 +75,6 @@ pub(crate) struct LogVersion {
     rewrites: u64,
 }
 
-/// Why a log no longer has a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Removal {
-    /// The log begins after it.
-    Deleted,
-    /// A compaction, an erasure or a recovery has removed it.
-    Rewritten,
-}
-
 impl LogVersion {
     pub(crate) fn of(log: &Log) -> LogVersion {
         LogVersion { log: log.id(), rewrites: log.compaction.rewrites() }
@@ -104,25 +94,5 @@ impl LogVersion {
     #[inline]
     pub(crate) fn is_dropped(self, log: &Log, offset: Offset) -> bool {
         log.truncated_since(self.log).is_some_and(|end| end <= offset)
-    }
-
-    /// Returns why the record that was read at this offset is gone, or `None` if it still exists. `self` is the state
-    /// of the log before that read. Returns an error if the topic was deleted.
-    pub(crate) fn removal(self, log: &Log, offset: Offset) -> Result<Option<Removal>> {
-        log.check_not_deleted()?;
-        if self.is_dropped(log, offset) {
-            return Ok(Some(Removal::Rewritten));
-        }
-        // If the log was neither reopened nor rewritten since, and its start has not passed the offset, the record
-        // exists, and the log need not be read.
-        if self.holds_from(log, offset) {
-            return Ok(None);
-        }
-        match log.read(offset, ReadOptions::max_bytes(1).without_values()) {
-            Ok(records) if records.iter().next().is_some_and(|first| first.offset() == offset) => Ok(None),
-            Ok(_) => Ok(Some(Removal::Rewritten)),
-            Err(_) if offset < log.log_start() => Ok(Some(Removal::Deleted)),
-            Err(error) => Err(error),
-        }
     }
 }

@@ -93,7 +93,8 @@ fn imports(modules: &BTreeMap<ItemPath, String>) -> Imports {
     let all =
         &modules.iter().map(|(module, code)| (module.clone(), paths_in(code))).collect::<BTreeMap<_, _>>();
     let of = |(module, paths): (&ItemPath, &Vec<(String, ItemPath)>)| {
-        let used = paths.iter().flat_map(|(_, path)| [0, 8].map(|steps| definition(all, module, path, steps)));
+        let used =
+            paths.iter().flat_map(|(_, path)| [0, 8].map(|steps| definition(all, module, path, steps)));
         let is_apart = |other: &ItemPath| !other.starts_with(module) && !module.starts_with(other);
         (module.clone(), used.filter(is_apart).collect())
     };
@@ -124,11 +125,16 @@ fn circles(modules: &BTreeMap<ItemPath, String>) -> Vec<String> {
 
 #[test]
 fn no_imports_form_a_circle() {
-    assert_eq!(circles(&modules()), [""; 0], "move what they all need into one of them, or into another file");
+    assert_eq!(
+        circles(&modules()),
+        [""; 0],
+        "move what they all need into one of them, or into another file"
+    );
 }
 
 fn circles_in(files: &[(&str, &str)]) -> Vec<String> {
-    let module = |(name, code): &(&str, &str)| (name.split("::").map(str::to_owned).collect(), (*code).to_owned());
+    let module =
+        |(name, code): &(&str, &str)| (name.split("::").map(str::to_owned).collect(), (*code).to_owned());
     circles(&files.iter().map(module).collect())
 }
 

@@ -27,6 +27,7 @@ mod turn;
 #[cfg(logstead_shuttle)]
 mod under_shuttle;
 mod user_clock;
+mod weak_list;
 
 pub(crate) use background::{Background, TaskQueue};
 pub(crate) use broadcast::Broadcast;
@@ -45,6 +46,7 @@ pub(crate) use thread_pool::{Call, Task, ThreadPool};
 pub(crate) use timer::TaskWaker;
 pub(crate) use turn::{OwnedTurn, Turn, TurnGuard};
 pub(crate) use user_clock::UserClock;
+pub(crate) use weak_list::WeakList;
 
 #[cfg(not(logstead_shuttle))]
 pub(crate) use atomic64::{AtomicI64, AtomicU64};

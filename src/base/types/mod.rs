@@ -1,6 +1,5 @@
 //! Small types that all modules use.
 
-mod partition;
 mod role;
 
 use std::fmt;
@@ -10,7 +9,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::limits::TOPIC_NAME_CHARS_MAX;
 use crate::base::sync::Arc;
 
-pub use partition::TopicPartition;
+pub use super::topic_partition::TopicPartition;
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "it is public for the command"))]
 pub use role::TopicRole;
 

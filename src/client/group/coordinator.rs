@@ -635,7 +635,7 @@ impl Coordinator {
                 // A topic that did not exist when this member subscribed has only new partitions.
                 let existing = member.joining.signal.existing.lock();
                 if existing.by_pattern || member.joining.wanted.binary_search(&slot.name).is_ok() {
-                    let existing_count = existing.partitions.get(&slot.instance).copied().unwrap_or(0);
+                    let existing_count = existing.partitions.get(&slot.topic_index).copied().unwrap_or(0);
                     slot.first_new = slot.first_new.min(existing_count);
                 }
             }

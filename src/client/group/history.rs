@@ -45,9 +45,9 @@ impl Group {
             }
         }
         // The scan has found no change. That is proof only under two conditions. First, the log must reach `end`, which
-        // a restored or truncated log may not. Second, no compaction may have removed the tombstone of a deleted offset. That is
-        // certain if each partition has an offset (the scan would have found the commit after the deletion), or if
-        // nothing from `end` on is compacted (`sparse_below <= end`).
+        // a restored or truncated log may not. Second, no compaction may have removed the tombstone of a deleted
+        // offset. That is certain if each partition has an offset (the scan would have found the commit after the
+        // deletion), or if nothing from `end` on is compacted (`sparse_below <= end`).
         let reaches_end = end <= options.up_to && log.id() == log_id;
         Ok(reaches_end && (all_have_offsets || log.compaction.cleaned().sparse_below <= end))
     }

@@ -29,7 +29,7 @@ pub(crate) type TopicLookup<'l> = &'l dyn Fn(&str) -> Option<(usize, u32)>;
 pub(super) struct TopicSlot {
     pub(super) name: Arc<str>,
     /// Distinguishes the topic from earlier ones with the same name.
-    pub(super) instance: usize,
+    pub(super) topic_index: usize,
     /// 0 if the topic was deleted.
     pub(super) partitions: u32,
     /// The partitions from this number on were created after a member had subscribed.
@@ -72,8 +72,8 @@ impl Slots {
             let current_topic = lookup_topic(name);
             let slot_index = self.by_name.get(name).copied();
             if let Some(slot) = slot_index.and_then(|index| self.topics.get_mut(&index)) {
-                if let Some((instance, partitions)) = current_topic
-                    && slot.instance == instance
+                if let Some((topic_index, partitions)) = current_topic
+                    && slot.topic_index == topic_index
                 {
                     changed |= slot.partitions != partitions;
                     slot.grow(partitions);
@@ -84,11 +84,11 @@ impl Slots {
             }
             changed |= slot_index.is_some() || current_topic.is_some();
             self.by_name.remove(name);
-            if let Some((instance, partitions)) = current_topic {
+            if let Some((topic_index, partitions)) = current_topic {
                 // The lists of owners begin empty, and `grow` gives them an entry for each partition.
                 let mut slot = TopicSlot {
                     name: Arc::clone(name),
-                    instance,
+                    topic_index,
                     partitions,
                     first_new: partitions,
                     was_read: None,
@@ -114,7 +114,8 @@ impl Slots {
             if by_name.get(&slot.name) != Some(index) {
                 return slot.has_owners();
             }
-            let exists = || lookup_topic(&slot.name).is_some_and(|(instance, _)| instance == slot.instance);
+            let exists =
+                || lookup_topic(&slot.name).is_some_and(|(topic_index, _)| topic_index == slot.topic_index);
             let stays = updated.binary_search(&slot.name).is_ok() || slot.has_owners() || exists();
             if !stays {
                 by_name.remove(&slot.name);
@@ -142,14 +143,14 @@ impl Slots {
     }
 
     /// Returns a topic, unless another one has its name in the group.
-    pub(super) fn find_mut(&mut self, name: &str, instance: usize) -> Option<&mut TopicSlot> {
-        self.topics.get_mut(self.by_name.get(name)?).filter(|slot| slot.instance == instance)
+    pub(super) fn find_mut(&mut self, name: &str, topic_index: usize) -> Option<&mut TopicSlot> {
+        self.topics.get_mut(self.by_name.get(name)?).filter(|slot| slot.topic_index == topic_index)
     }
 
     /// Returns the topic's name, its identity among topics of that name, and the partition.
     pub(super) fn name_of(&self, partition_ref: PartitionRef) -> Option<(Arc<str>, usize, i32)> {
         let slot = self.topics.get(&partition_ref.topic)?;
-        Some((Arc::clone(&slot.name), slot.instance, partition_ref.partition))
+        Some((Arc::clone(&slot.name), slot.topic_index, partition_ref.partition))
     }
 
     fn slot_of(&mut self, partition_ref: PartitionRef) -> &mut TopicSlot {

@@ -12,8 +12,7 @@ use std::time::Duration;
 
 use super::ProducerShared;
 use super::queue::{Linger, PartitionQueue};
-use crate::base::sync::{Arc, Mutex, Ordering};
-use crate::topic::weak_list::WeakList;
+use crate::base::sync::{Arc, Mutex, Ordering, WeakList};
 
 /// The producers of a store that have queues with waiting batches.
 #[derive(Debug, Default)]

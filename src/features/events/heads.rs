@@ -7,8 +7,8 @@
 //! - `end` is the log end after the last append. If the log ends elsewhere, an erasure or a producer has written or the
 //!   log was recovered, and the cache is invalid until [`Heads::reset`].
 //! - All uncommitted events are in the cache, because the index and readers cannot see them yet.
-//! - `generation` changes on each reset and each eviction of streams. The results that a thread has looked up in the
-//!   log stay valid while the generation is the same.
+//! - `drop_count` rises with each reset and each eviction of streams. The results that a thread has looked up in the
+//!   log stay valid while it is the same.
 //! - Each cached event has the kinds to which the first `types` known types convert it.
 
 use std::collections::VecDeque;
@@ -51,7 +51,7 @@ pub(super) struct RecentEvent {
 pub(super) struct Heads {
     /// The log end for which the cache is valid. `None` if it was invalidated.
     pub(super) end: Option<LogPosition>,
-    pub(super) generation: u64,
+    pub(super) drop_count: u64,
     /// The number of known types whose conversions are applied to new events. It is 0 until a condition needs them.
     pub(super) types: usize,
     streams: RecentCache<Arc<str>, Head>,
@@ -69,7 +69,7 @@ impl Heads {
     pub(super) fn new() -> Heads {
         Heads {
             end: None,
-            generation: 0,
+            drop_count: 0,
             types: 0,
             streams: RecentCache::new(CACHED_STREAMS),
             streams_from: 0,
@@ -80,10 +80,10 @@ impl Heads {
 
     /// Clears the cache. The log must end at `end`, and be committed up to there.
     pub(super) fn reset(&mut self, end: LogPosition) {
-        let generation = self.generation + 1;
+        let drop_count = self.drop_count + 1;
         *self = Heads {
             end: Some(end),
-            generation,
+            drop_count,
             types: self.types,
             streams_from: end.offset,
             recent_from: end.offset,
@@ -144,9 +144,9 @@ impl Heads {
             }
             is_committed
         });
-        // A new generation tells other threads that what they have looked up in the log may be out of date.
+        // The count tells other threads that what they have looked up in the log may be out of date.
         if has_evicted {
-            self.generation += 1;
+            self.drop_count += 1;
         }
         self.recent.extend(events);
         while self.recent.len() > CACHED_EVENTS

@@ -130,9 +130,10 @@ impl Merge {
         let Some(choice) = self.scan_choice.take_if(|choice| choice.events_left == 0) else {
             return Ok(None);
         };
+        let log = choice.partition.opened()?;
         let mut matches: usize = 0;
         for term in &choice.terms {
-            matches += choice.partition.count(term, self.remaining.clone(), COUNT_LIMIT)?;
+            matches += log.key_index().count(term, self.remaining.clone(), COUNT_LIMIT)?;
         }
         let position_count = (self.remaining.end - self.remaining.start) as usize;
         if matches <= position_count / SCANNED_PER_SEARCHED {

@@ -9,7 +9,7 @@ use super::event::{KIND, TAG};
 use super::merge::{Inputs, ScanChoice};
 use super::query::QueryItem;
 use super::{Events, Query};
-use crate::topic::internal::SearchTerm;
+use crate::topic::internal::{SearchTerm, Visible};
 use crate::{Offset, Result};
 
 /// To compare searches, their index entries are counted up to each of these limits in turn, until one search stays
@@ -34,7 +34,9 @@ impl Events {
                 None => return Ok(Inputs::scan(partition, positions)),
             }
         }
-        let searches = terms.iter().map(|term| partition.search(term.clone(), positions.clone()));
+        let log = partition.opened()?;
+        let searches =
+            terms.iter().map(|term| log.key_index().find(term.clone(), positions.clone(), Visible::All));
         let searches = searches.collect::<Result<Vec<_>>>()?;
         // A scan fails at any corrupt event, so a query by streams and tags stays with the index.
         let may_scan = query.items.iter().any(|item| item.stream.is_none() && item.tags.is_empty());
@@ -92,7 +94,9 @@ impl Events {
         for limit in COUNT_LIMITS {
             let mut best_count = usize::MAX;
             for (index, terms) in searches.iter().enumerate() {
-                let counts = terms.iter().map(|term| partition.count(term, positions.clone(), limit));
+                let counts = terms
+                    .iter()
+                    .map(|term| partition.opened()?.key_index().count(term, positions.clone(), limit));
                 let count = counts.sum::<Result<usize>>()?;
                 if count < best_count {
                     best_count = count;

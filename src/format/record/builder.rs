@@ -2,6 +2,7 @@
 
 use super::control::{self, ControlType};
 use super::header::BatchHeader;
+use super::layout::HEADER_COUNT_BYTES;
 use super::record::RawRecord;
 use super::sealed::Sealed;
 use super::small;
@@ -9,9 +10,6 @@ use super::varint::{self, Writer, len_size, nullable_size, write_nullable};
 use super::{Compression, Header, Headers, Invalid, TimestampType, compression, layout as at, unpacked};
 use crate::base::limits::{BATCH_BYTES_MAX, BATCH_HEADER_BYTES, HEADERS_MAX};
 use std::mem;
-
-/// The size of the header count of a record with few headers.
-pub(super) const HEADER_COUNT_BYTES: usize = 1;
 
 /// The size of a null key or value, which is only a length field.
 #[cfg(feature = "encryption")]

@@ -61,3 +61,6 @@ pub(super) fn get<const N: usize>(header: &[u8; RECORDS], at: usize) -> [u8; N] 
 pub(super) fn put<const N: usize>(header: &mut [u8], at: usize, field: [u8; N]) {
     header[at..at + N].copy_from_slice(&field);
 }
+
+/// The size of the header count of a record with few headers.
+pub(super) const HEADER_COUNT_BYTES: usize = 1;

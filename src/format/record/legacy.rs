@@ -17,10 +17,10 @@
 
 use std::ops::Range;
 
-use super::builder::HEADER_COUNT_BYTES;
 use super::checksum::crc32;
 use super::header::{BatchHeader, whole};
 use super::layout as at;
+use super::layout::HEADER_COUNT_BYTES;
 use super::varint::{self, Writer};
 use super::{Compression, Invalid, compression, unpacked};
 use crate::base::limits::BATCH_BYTES_MAX;

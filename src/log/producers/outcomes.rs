@@ -7,7 +7,7 @@ use super::names::is_for_transactions;
 use crate::base::error::{Error, Result};
 use crate::base::sync::{Arc, AtomicU64, Mutex, Ordering, Rank, RwLock};
 use crate::base::types::Offset;
-use crate::log::{LogCore, LogPosition};
+use crate::log::{Log, LogPosition};
 
 /// Publishes the outcome of a transaction atomically in all logs of a store.
 #[derive(Debug)]
@@ -52,12 +52,12 @@ impl Decision {
             .flat_map(|(topic, numbers)| numbers.iter().map(|number| (topic.as_str(), *number)))
     }
 
-    fn includes(&self, log: &LogCore) -> bool {
+    fn includes(&self, log: &Log) -> bool {
         self.topic_partitions().any(|partition| partition == (log.topic(), log.partition()))
     }
 
     /// Returns where the transaction begins in a log, if this is known.
-    pub(super) fn first_in(&self, log: &LogCore) -> Option<Offset> {
+    pub(super) fn first_in(&self, log: &Log) -> Option<Offset> {
         let mut firsts = self.topic_partitions().zip(&self.first_offsets);
         let (_, first) = firsts.find(|(partition, _)| *partition == (log.topic(), log.partition()))?;
         Some(*first).filter(|first| *first >= 0)
@@ -139,20 +139,14 @@ pub(super) enum Outcome {
 
 impl DecisionWindow {
     /// Returns true if the open transaction of this producer in a log is committed.
-    pub(crate) fn is_committed(&self, log: &LogCore, producer_id: i64, epoch: i16) -> bool {
+    pub(crate) fn is_committed(&self, log: &Log, producer_id: i64, epoch: i16) -> bool {
         self.outcome(log, producer_id, epoch, None) == Outcome::Committed
     }
 
     /// Returns the outcome of a producer's open transaction in `log`. `first` is the offset at which it begins there,
     /// if known. `self.before` and `self.after` are the commit decisions that a reader found before and after it read
     /// the ends of the partitions.
-    pub(super) fn outcome(
-        &self,
-        log: &LogCore,
-        producer_id: i64,
-        epoch: i16,
-        first: Option<Offset>,
-    ) -> Outcome {
+    pub(super) fn outcome(&self, log: &Log, producer_id: i64, epoch: i16, first: Option<Offset>) -> Outcome {
         let is_about_this_log = |decision: &&Decision| decision.epoch == epoch && decision.includes(log);
         // No further decision can come if the writer had exited (`before.is_final`), and the decisions did not change
         // while the ends were read. A transaction of this crate without a decision is then aborted.

@@ -34,8 +34,8 @@ impl Cursor {
         Cursor { next }
     }
 
-    /// Returns the next batches, gap or damaged range, and advances past it. Returns `None` at the end of the log. After
-    /// an error the cursor has not moved.
+    /// Returns the next batches, gap or damaged range, and advances past it. Returns `None` at the end of the log.
+    /// After an error the cursor has not moved.
     pub(crate) fn advance(&mut self, log: &Log, options: ReadOptions) -> Result<Option<CursorItem>> {
         let from = self.next;
         // The end is taken before the read, so that a gap never covers records that are committed meanwhile.

@@ -11,7 +11,7 @@ use crate::format::record::BatchHeader;
 use crate::format::segment::Segment;
 use crate::log::recovery::start::read_records_end;
 use crate::log::retry::retried;
-use crate::log::{Log, RecordRef, Visible};
+use crate::log::{Log, LogVersion, ReadOptions, RecordRef, Visible};
 
 /// Returns a checksum by which a stored position recognizes the last record before it. It is a part of file formats.
 pub(crate) fn record_sum(record: &RecordRef<'_>) -> u32 {
@@ -96,6 +96,37 @@ pub(crate) fn still_has(log: &Log, offset: Offset, is_same: &dyn Fn(&RecordRef<'
         Ok(None) => Ok(!batch_with(log, offset).is_some_and(|batch| batch.is_control())),
         Err(_) if (0..log.log_start()).contains(&offset) => Ok(true),
         Err(error) => Err(error),
+    }
+}
+
+/// Why a log no longer has a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Removal {
+    /// The log begins after it.
+    Deleted,
+    /// A compaction, an erasure or a recovery has removed it.
+    Rewritten,
+}
+
+impl LogVersion {
+    /// Returns why the record that was read at this offset is gone, or `None` if it still exists. `self` is the state
+    /// of the log before that read. Returns an error if the topic was deleted.
+    pub(crate) fn removal(self, log: &Log, offset: Offset) -> Result<Option<Removal>> {
+        log.check_not_deleted()?;
+        if self.is_dropped(log, offset) {
+            return Ok(Some(Removal::Rewritten));
+        }
+        // If the log was neither reopened nor rewritten since, and its start has not passed the offset, the record
+        // exists, and the log need not be read.
+        if self.holds_from(log, offset) {
+            return Ok(None);
+        }
+        match log.read(offset, ReadOptions::max_bytes(1).without_values()) {
+            Ok(records) if records.iter().next().is_some_and(|first| first.offset() == offset) => Ok(None),
+            Ok(_) => Ok(Some(Removal::Rewritten)),
+            Err(_) if offset < log.log_start() => Ok(Some(Removal::Deleted)),
+            Err(error) => Err(error),
+        }
     }
 }
 

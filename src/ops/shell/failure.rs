@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use crate::{Error, ErrorKind};
 
-use crate::ops::shell::output::text;
+use crate::ops::shell::escape::text;
 
 /// The result of a command.
 pub type Done = Result<(), Failure>;

@@ -10,6 +10,8 @@ pub mod output;
 #[doc(hidden)]
 pub mod when;
 
+mod escape;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;

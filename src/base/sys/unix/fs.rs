@@ -8,6 +8,7 @@ use std::path::Path;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
+pub(crate) use super::host::open_dir;
 use super::host::{self, check_file_size, new_descriptor};
 pub(crate) use super::variant::{
     drop_cache, free_bytes, read_ahead, settle_free_bytes, size_and_names, stop_reading_ahead, sync_once,
@@ -78,12 +79,6 @@ pub(crate) fn wrong_kind(error: &io::Error) -> Option<&'static str> {
 /// Returns true if a write has failed because the file is open for reading only.
 pub(crate) fn is_not_writable(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::BADF)
-}
-
-/// Opens a directory for [`sync_once`].
-pub(crate) fn open_dir(dir: &Path) -> io::Result<File> {
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    new_descriptor(|| rustix::fs::open(dir, flags, Mode::empty())).map(File::from)
 }
 
 pub(crate) fn read_dir(dir: &Path) -> io::Result<ReadDir> {

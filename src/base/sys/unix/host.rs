@@ -1,8 +1,10 @@
 //! Handles the state that belongs to the whole process: resource limits, the standard descriptors, and signals.
 #![allow(unsafe_code)]
 
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use rustix::fs::{Mode, OFlags};
@@ -83,6 +85,12 @@ pub(super) fn new_descriptor(create: impl FnMut() -> rustix::io::Result<OwnedFd>
     let new = uninterrupted(create)?;
     // A sandbox may lack `/dev/null`.
     if new.as_raw_fd() < FIRST_OWN { Ok(rustix::io::fcntl_dupfd_cloexec(new, FIRST_OWN)?) } else { Ok(new) }
+}
+
+/// Opens a directory for a sync or a lock.
+pub(crate) fn open_dir(dir: &Path) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    new_descriptor(|| rustix::fs::open(dir, flags, Mode::empty())).map(File::from)
 }
 
 /// The signals that concern the thread which gets them: its faults, and the timers of profilers.

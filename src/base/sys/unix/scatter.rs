@@ -17,8 +17,7 @@ use std::path::Path;
 use memmap2::MmapRaw;
 use rustix::pipe::{PipeFlags, pipe_with};
 
-use super::fs::open_dir;
-use super::host::new_descriptor;
+use super::host::{new_descriptor, open_dir};
 use super::record_lock::{self, Kind};
 
 /// The byte after those of [`DirUse`](crate::base::sys::DirUse).

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use super::wait::CapacityWait;
-use super::{Allowance, CapacityClaim, QueueAllowance, Space};
+use super::{Allowance, CapacityClaim, QueueAllowance, Shortage, Space};
 use crate::base::error::{Error, Result};
 use crate::base::sync::{Arc, callback};
 use crate::format::record::Sealed;
@@ -93,8 +93,8 @@ struct Remedy {
     /// An async task must not block. Maintenance frees the space of a queue while it waits, and that of the store after
     /// its refusal.
     is_left_to_maintenance: bool,
-    /// No space is freed until the oldest unfinished job of a pool finishes. So it may exceed the limit, unless a commit
-    /// or maintenance is about to make room for it.
+    /// No space is freed until the oldest unfinished job of a pool finishes. So it may exceed the limit, unless a
+    /// commit or maintenance is about to make room for it.
     admits_oldest_job: bool,
 }
 
@@ -110,14 +110,6 @@ impl Remedy {
         };
         Remedy { is_left_to_maintenance, admits_oldest_job }
     }
-}
-
-/// A write of an async task that was refused before any space was freed for it.
-#[derive(Debug)]
-pub(crate) struct Shortage {
-    log: Arc<Log>,
-    bytes: u64,
-    purpose: Purpose<'static>,
 }
 
 impl Shortage {

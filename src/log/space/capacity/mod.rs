@@ -185,6 +185,14 @@ impl Drop for CapacityClaim {
     }
 }
 
+/// A write of an async task that was refused before any space was freed for it.
+#[derive(Debug)]
+pub(crate) struct Shortage {
+    log: Arc<Log>,
+    bytes: u64,
+    purpose: Purpose<'static>,
+}
+
 /// Grants claims on the capacity of a log.
 pub(crate) struct Space<'l> {
     pub(in crate::log) log: &'l Arc<Log>,

@@ -61,7 +61,7 @@ impl SubTopology {
         matches!(self.placement, Placement::Hash(1, _) | Placement::Hash(_, Spelling::State))
     }
 
-    /// The number of tasks that have their own instance of a state.
+    /// The number of tasks that have their own copy of a state.
     pub(super) fn tasks_with(&self, state: StateId) -> u32 {
         match self.placement_of(state) {
             Placement::Partition => self.partitions,

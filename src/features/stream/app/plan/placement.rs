@@ -84,7 +84,7 @@ pub(super) fn place(
     stored: &[StoredState],
     split: &[StateId],
 ) -> Vec<StateId> {
-    // A processor is a step with the user's code and a state. All tasks share one instance of a processor if its
+    // A processor is a step with the user's code and a state. All tasks share one copy of a processor if its
     // records may have been rekeyed, or if it was shared in the earlier run. Sharing is impossible if its state is in
     // `split`.
     let was_shared =
@@ -162,7 +162,7 @@ fn compare_with_stored(
             && old.has_rows
             && matches!(old.placement, Placement::Hash(_, Spelling::Sender));
         let is_lost = if topology.is_of_processor(old.id) {
-            // The rows of a processor can all move to one instance that the tasks share, unless two tasks have the same
+            // The rows of a processor can all move to one copy that the tasks share, unless two tasks have the same
             // row.
             !is_in_place && split.contains(&old.id)
         } else {
@@ -179,7 +179,7 @@ fn compare_with_stored(
             misplaced.push(old.id);
         } else if old.has_rows && !is_in_place {
             part.moved.push(old.id);
-            // The rows of a processor do not name the keys of their records, so they all move to one instance that the
+            // The rows of a processor do not name the keys of their records, so they all move to one copy that the
             // tasks share.
             if topology.is_of_processor(old.id) && new != Placement::Shared {
                 part.shared.push(old.id);

@@ -1,8 +1,6 @@
 //! Prints tables and JSON to standard output. Control characters in the user's text are escaped, so that the
 //! terminal does not interpret them.
 
-mod escape;
-
 use std::borrow::Cow;
 use std::io::{self, BufWriter, StdoutLock, Write as _};
 
@@ -12,7 +10,7 @@ use serde_json::Value;
 
 use crate::ops::shell::failure::Done;
 
-pub use escape::{is_plain, json_text, text};
+pub use super::escape::{is_plain, json_text, text};
 
 /// Returns buffered standard output, for commands that print records and end when the reader closes the pipe.
 pub fn out() -> BufWriter<StdoutLock<'static>> {

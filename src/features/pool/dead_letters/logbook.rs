@@ -1,4 +1,4 @@
-//! The journal: a topic that records which dead letters were sent back.
+//! The logbook: a topic that records which dead letters were sent back.
 //!
 //! Before records are sent to a partition, an entry names them, the end of that partition, and the producer's next
 //! sequence number there. The next entry says how many of them were stored. If it is missing, that number follows from
@@ -23,7 +23,7 @@ use crate::base::types::TopicRole;
 use crate::client::group::seen_by::GroupList;
 use crate::{Acks, Error, ErrorKind, Offset, Partition, Producer, Record, Result, Store, TopicConfig};
 
-/// The name of the dead-letter topic is truncated to this length, so that the name of its journal is not too long.
+/// The name of the dead-letter topic is truncated to this length, so that the name of its logbook is not too long.
 const STEM_BYTES_MAX: usize = 230;
 
 /// Records that are being sent to one partition, with its end offset and the producer's next sequence number before
@@ -35,46 +35,46 @@ struct Pending {
     sequence: Option<i32>,
 }
 
-pub(super) struct Journal {
+pub(super) struct Logbook {
     name: String,
     sent: SentRecords,
     pending: Option<Pending>,
 }
 
-impl Journal {
-    /// Reads the journal of the dead-letter topic `letters`: a second topic, which records which dead letters were sent
-    /// back. The journal is empty if that topic does not exist. Otherwise `new_set` gets its size, and returns the
+impl Logbook {
+    /// Reads the logbook of the dead-letter topic `letters`: a second topic, which records which dead letters were sent
+    /// back. The logbook is empty if that topic does not exist. Otherwise `new_set` gets its size, and returns the
     /// set that takes the sent records.
     pub(super) fn read(
         store: &Store,
         letters: &str,
         new_set: impl FnOnce(u64) -> SentRecords,
-    ) -> Result<Journal> {
-        // The journal's topic is named after `letters`, which is truncated to `STEM_BYTES_MAX` so that the name is not
+    ) -> Result<Logbook> {
+        // The logbook's topic is named after `letters`, which is truncated to `STEM_BYTES_MAX` so that the name is not
         // too long.
-        let mut journal = Journal {
+        let mut logbook = Logbook {
             name: TopicRole::SentBack.name(&format!("{letters:.STEM_BYTES_MAX$}")),
             sent: SentRecords::default(),
             pending: None,
         };
-        let partition = match store.topic(&journal.name) {
-            Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => return Ok(journal),
+        let partition = match store.topic(&logbook.name) {
+            Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => return Ok(logbook),
             topic => topic?.partition(0)?,
         };
-        journal.sent = new_set(partition.try_size_bytes()?);
+        logbook.sent = new_set(partition.try_size_bytes()?);
         for records in partition.scan(partition.try_log_start_offset()?) {
             for record in &records? {
                 let entry = std::str::from_utf8(record.value().unwrap_or_default()).unwrap_or_default();
-                if journal.apply(entry).is_none() {
+                if logbook.apply(entry).is_none() {
                     let offset = record.offset();
                     let why = "it does not say which dead letters were sent".to_owned();
                     return Err(
-                        ErrorKind::Undecodable { topic: journal.name, partition: 0, offset, why }.into()
+                        ErrorKind::Undecodable { topic: logbook.name, partition: 0, offset, why }.into()
                     );
                 }
             }
         }
-        Ok(journal)
+        Ok(logbook)
     }
 
     /// Applies one JSON entry: either the intent to send records, or how many of them were stored. Returns `None` if

@@ -24,6 +24,13 @@ impl<T> WeakList<T> {
         self.0.push(one);
     }
 
+    /// Shares a new object, and lists it.
+    pub(crate) fn add(&mut self, new: T) -> Arc<T> {
+        let new = Arc::new(new);
+        self.push(Arc::downgrade(&new));
+        new
+    }
+
     /// Returns the objects that are still in use.
     pub(crate) fn all(&self) -> Vec<Arc<T>> {
         self.0.iter().filter_map(Weak::upgrade).collect()
