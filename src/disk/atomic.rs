@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::{BadBlocks, Buffer, File, Open, Storage, parent};
-use crate::base::error::{Error, Result, unless_lost};
+use crate::base::error::{Error, Result, if_found, unless_lost};
 use crate::base::limits::SMALL_FILE_BYTES_MAX;
 use crate::base::sys::MappedVec;
 
@@ -44,11 +44,8 @@ pub(crate) fn write_new(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Res
 
 /// Reads a whole small file. Returns `None` if it does not exist.
 pub(crate) fn read_small(storage: &dyn Storage, path: &Path) -> Result<Option<Vec<u8>>> {
-    match storage.open(path, Open::Read) {
-        Ok(file) => read_whole(file.as_ref(), path).map(Some),
-        Err(error) if error.is_not_found() => Ok(None),
-        Err(error) => Err(error),
-    }
+    let Some(file) = if_found(storage.open(path, Open::Read))? else { return Ok(None) };
+    read_whole(file.as_ref(), path).map(Some)
 }
 
 /// Like [`read_small`], but a file that is [lost](unless_lost) in any other way counts as missing too.
@@ -85,10 +82,7 @@ pub(crate) fn sync_or_evict(file: &dyn File) -> Result<()> {
 
 /// Removes a file if it exists. Returns whether it did.
 pub(crate) fn remove_if_exists(storage: &dyn Storage, path: &Path) -> Result<bool> {
-    match storage.remove_file(path) {
-        Err(error) if error.is_not_found() => Ok(false),
-        removed => removed.map(|()| true),
-    }
+    Ok(if_found(storage.remove_file(path))?.is_some())
 }
 
 /// Copies the bytes in `range` to the same position in another file, without filling the page cache with the source.

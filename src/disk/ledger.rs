@@ -19,7 +19,7 @@ use std::path::Path;
 
 use super::atomic::read_whole;
 use super::{File, Open, Storage, replace, sync_or_evict};
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, Result, if_found};
 use crate::base::limits::SMALL_FILE_BYTES_MAX;
 
 /// Files up to this length are always replaced as a whole. That costs little, and damage in such a file never passes
@@ -86,12 +86,9 @@ impl Ledger {
     /// the file does not exist.
     pub(crate) fn read(&mut self, storage: &dyn Storage, path: &Path) -> Result<Option<String>> {
         *self = Ledger::default();
-        let file = match storage.open(path, Open::Read) {
-            Err(error) if error.is_not_found() => {
-                self.last_read = LastRead::Missing;
-                return Ok(None);
-            }
-            file => file?,
+        let Some(file) = if_found(storage.open(path, Open::Read))? else {
+            self.last_read = LastRead::Missing;
+            return Ok(None);
         };
         let modified_ms = file.modified_ms()?;
         let bytes = read_whole(file.as_ref(), path)?;

@@ -175,6 +175,7 @@ impl Segments {
 
     /// Updates what is derived from the list, after segments were removed or replaced.
     fn changed(&self, list: &[Arc<Segment>]) {
+        debug_assert!(list.is_sorted_by(|a, b| a.base() < b.base()));
         self.closed_bytes.store(closed_bytes(list), Ordering::Relaxed);
         self.maxima.forget();
     }

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use super::origin;
-use crate::base::error::Result;
+use crate::base::error::{Result, if_found};
 use crate::disk::{LOCK_FILE, Open, Storage, remove_if_exists};
 
 /// The mark of a clean stop, a file in the root of a store. The next writer removes it before its first change.
@@ -124,10 +124,8 @@ pub(crate) fn is_neutral(name: &str) -> bool {
 }
 
 fn is_empty(storage: &dyn Storage, root: &Path) -> Result<bool> {
-    match storage.list(root) {
-        Err(error) if error.is_not_found() => Ok(true),
-        entries => Ok(entries?.iter().all(|entry| is_neutral(&entry.name))),
-    }
+    let Some(entries) = if_found(storage.list(root))? else { return Ok(true) };
+    Ok(entries.iter().all(|entry| is_neutral(&entry.name)))
 }
 
 /// Returns true if the root has a file of this name, even if it cannot be read.

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use crate::base::limits::BATCH_HEADER_BYTES;
 use crate::format::record::control::coordinator_epoch;
+use crate::format::record::varint::push_unsigned;
 use crate::format::record::{
     BatchHeader, Compression, ControlType, RawRecord, RecordIter, check_records, decompress,
     increment_sequence, parse_zeroed, verify_crc,
@@ -59,15 +60,10 @@ pub fn check_new_topic(name: &str, config: &TopicConfig) -> crate::Result<()> {
 /// Encodes headers for [`decode_headers`], as a record without a key and a value. A [`Header`](crate::Header) cannot
 /// have a name that is not UTF-8, but these can.
 pub fn encode_headers<N: AsRef<[u8]>, V: AsRef<[u8]>>(headers: &[(N, Option<V>)]) -> Vec<u8> {
-    // Appends a length as a zigzag varint. `None` is -1, which stands for null.
-    fn push_length(out: &mut Vec<u8>, length: Option<usize>) {
-        let mut zigzag = length.map_or(1, |length| length << 1);
-        while zigzag >= 0x80 {
-            out.push(zigzag as u8 | 0x80);
-            zigzag >>= 7;
-        }
-        out.push(zigzag as u8);
-    }
+    // A length is a zigzag varint. `None` is -1, which stands for null.
+    let push_length = |out: &mut Vec<u8>, length: Option<usize>| {
+        push_unsigned(length.map_or(1, |length| length << 1) as u64, out)
+    };
     // The attributes, the timestamp and offset deltas, and the lengths of a null key and value (-1 in zigzag encoding).
     let mut body = vec![0, 0, 0, 1, 1];
     push_length(&mut body, Some(headers.len()));

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::{OpenState, Store, StoreHandle};
-use crate::base::error::{Error, ErrorKind, Result, each};
+use crate::base::error::{Error, ErrorKind, Result, each, if_found};
 use crate::base::sync::{Arc, Mutex};
 use crate::disk::{EntryKind, Open, Storage, read_small};
 use crate::format::record::crc32c;
@@ -270,13 +270,13 @@ impl InboxDir {
 
     /// Returns false if the file does not exist.
     pub(crate) fn remove(&self, id: u128, stage: Stage) -> Result<bool> {
-        Ok(unless_not_found(self.storage.remove_file(&self.file(id, stage)))?.is_some())
+        Ok(if_found(self.storage.remove_file(&self.file(id, stage)))?.is_some())
     }
 
     /// Lists the requests in the folder, the oldest first, and says which of the special files exist. Ignores files
     /// with other names, and requests with several hard links.
     pub(crate) fn list(&self) -> Result<Listing> {
-        let mut entries = unless_not_found(self.storage.list(&self.path))?.unwrap_or_default();
+        let mut entries = if_found(self.storage.list(&self.path))?.unwrap_or_default();
         entries.retain(|entry| entry.kind == EntryKind::File);
         entries.sort_by_key(|entry| entry.modified_ms);
         let files = entries
@@ -339,12 +339,12 @@ impl InboxDir {
     fn create(&self, name: &str) -> Result<()> {
         self.storage.create_dir(&self.path)?;
         // The holder of the lock may be removing the folder. The caller then retries.
-        unless_not_found(self.storage.open(&self.path.join(name), Open::Truncate)).map(drop)
+        if_found(self.storage.open(&self.path.join(name), Open::Truncate)).map(drop)
     }
 
     /// Removes the marker, which makes callers withdraw their requests.
     pub(crate) fn shut(&self) -> Result<()> {
-        unless_not_found(self.storage.remove_file(&self.path.join(MARKER))).map(drop)
+        if_found(self.storage.remove_file(&self.path.join(MARKER))).map(drop)
     }
 
     /// Removes all requests, the marker that says that the writer takes requests, and the file that asks for the store
@@ -356,10 +356,10 @@ impl InboxDir {
         self.shut()?;
         let spare = self.path.join(EARLIER_SPARE);
         if listing.has_earlier_spare && !self.reserve().adopt(&spare) {
-            unless_not_found(self.storage.remove_file(&spare))?;
+            if_found(self.storage.remove_file(&spare))?;
         }
         if listing.is_wanted {
-            unless_not_found(self.storage.remove_file(&self.path.join(WANTED)))?;
+            if_found(self.storage.remove_file(&self.path.join(WANTED)))?;
         }
         each(listing.files.into_iter().map(|(id, stage)| self.remove(id, stage).map(drop)))
     }
@@ -382,14 +382,6 @@ impl InboxDir {
                 let _ = self.storage.sync_dir(root);
             }
         }
-    }
-}
-
-/// Returns `None` for the error of a missing file.
-pub(crate) fn unless_not_found<T>(result: Result<T>) -> Result<Option<T>> {
-    match result {
-        Err(error) if error.is_not_found() => Ok(None),
-        result => result.map(Some),
     }
 }
 

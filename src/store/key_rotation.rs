@@ -109,7 +109,7 @@ impl Store {
         self.shared().follow_topics(None)?;
         let mut topics_by_key: BTreeMap<KeyId, Vec<String>> = BTreeMap::new();
         for topic in self.encrypted_topics() {
-            for partition in partitions(&topic) {
+            for partition in topic.partition_numbers() {
                 let key_ids = topic.log(partition).and_then(|log| topic_keys::keys_in_use(&log));
                 for id in unless_deleted(key_ids)? {
                     let topics = topics_by_key.entry(id).or_default();
@@ -137,7 +137,7 @@ impl Store {
 
 /// Re-encrypts all partitions of a topic, and records the newest key as the key of the topic.
 fn reencrypt_topic(topic: &TopicInner) -> Result<()> {
-    each(partitions(topic).map(|partition| topic.log(partition)?.compactor().reencrypt()))?;
+    each(topic.partition_numbers().map(|partition| topic.log(partition)?.compactor().reencrypt()))?;
     // In a topic without records, re-encrypting has not used the keyring, so check it here.
     topic.log(0)?.check_keyring()?;
     // Record the newest key, so that the topic no longer refers to an older one.
@@ -147,10 +147,6 @@ fn reencrypt_topic(topic: &TopicInner) -> Result<()> {
         Err(error) if matches!(error.kind(), ErrorKind::KeyringFailed { .. }) => Ok(()),
         recorded => recorded,
     }
-}
-
-fn partitions(topic: &TopicInner) -> std::ops::Range<i32> {
-    0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX)
 }
 
 /// Turns `TopicDeleted` into an empty result: a topic that was deleted concurrently has no records.

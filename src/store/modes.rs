@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::dirs::{is_own_file, list_root, partition_dirs};
 use super::{inbox, meta};
-use crate::base::error::{Result, each, unless_lost};
+use crate::base::error::{Result, each, if_found, unless_lost};
 use crate::base::failures::Work;
 use crate::disk::{Entry, EntryKind, LockGuard, Storage};
 use crate::log::{LogEnv, journal};
@@ -49,10 +49,7 @@ fn set_in(
     lock: &dyn LockGuard,
     is_chosen: &dyn Fn(&Entry) -> bool,
 ) -> Result<()> {
-    let entries = match storage.list(dir) {
-        Err(error) if error.is_not_found() => return Ok(()),
-        entries => entries?,
-    };
+    let Some(entries) = if_found(storage.list(dir))? else { return Ok(()) };
     let files = entries.iter().filter(|entry| entry.kind == EntryKind::File && is_chosen(entry));
     let paths = files.map(|file| dir.join(&file.name)).chain([dir.to_owned()]);
     each(paths.map(|path| lock.set_mode(&path)))

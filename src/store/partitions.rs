@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use super::dirs::{METADATA, holds_records, is_neutral, is_of_partition, is_of_user, is_own_file, list_root};
-use crate::base::error::{Error, ErrorKind, Result, unless_lost};
+use crate::base::error::{Error, ErrorKind, Result, if_found, unless_lost};
 use crate::base::sync::{OnceLock, in_parallel};
 use crate::base::types::TopicName;
 use crate::disk::{EntryKind, Open, is_device_name, read_small, write_new};
@@ -116,10 +116,6 @@ pub(super) fn unmake_partitions(
     partitions: Range<u32>,
 ) -> Result<()> {
     let storage = env.storage.as_ref();
-    let ignore_missing = |result: Result<()>| match result {
-        Err(error) if error.is_not_found() => Ok(()),
-        other => other,
-    };
     let dirs = TopicDirs::new(env, name, id);
     for partition in partitions.rev() {
         let dir = partition_dir(env, name, partition);
@@ -134,10 +130,10 @@ pub(super) fn unmake_partitions(
         let segment_files = crate::log::first_segment_files();
         let metadata_files = [METADATA.to_owned(), LEADER_EPOCHS.to_owned()];
         for file in metadata_files.into_iter().chain(segment_files) {
-            ignore_missing(storage.remove_file(&dir.join(file)))?;
+            if_found(storage.remove_file(&dir.join(file)))?;
         }
         if files.iter().all(|file| is_own_file(&file.name)) {
-            ignore_missing(storage.remove_dir(&dir))?;
+            if_found(storage.remove_dir(&dir))?;
         } else {
             // Otherwise a power loss could bring the files back after the catalog has lost their entry.
             storage.sync_dir(&dir)?;
@@ -210,10 +206,7 @@ impl<'c> TopicDirs<'c> {
         // The directory has no topic id. Either a crash lost the id of an interrupted call, and then there are no
         // records. Or an old broker, which writes no ids, created it. If that broker's topic differs from this one only
         // in case, the root does not list the directory under the expected name.
-        let files = match storage.list(&dir) {
-            Err(error) if error.is_not_found() => return Ok(false),
-            files => files?,
-        };
+        let Some(files) = if_found(storage.list(&dir))? else { return Ok(false) };
         Ok(holds_records(&files) || is_of_user(&files) || !self.is_listed(partition)?)
     }
 

@@ -78,8 +78,7 @@ fn spare_shares(topics: &Topics) -> u64 {
 
 /// Opens the partitions that are not open yet, as a compaction for space would.
 fn all_logs(topic: &TopicInner) -> impl Iterator<Item = Arc<Log>> {
-    let partitions = 0..topic.partitions().cast_signed();
-    partitions.filter_map(|partition| topic.log_to_clean(partition, |_| true))
+    topic.partition_numbers().filter_map(|partition| topic.log_to_clean(partition, |_| true))
 }
 
 /// If the store has a size limit, measures the files other than records in all partitions, and passes their size and
@@ -92,7 +91,7 @@ pub(super) fn measure(env: &LogEnv, topics: &Topics) {
     // Indexes by key and databases are derived from the records.
     let mut derived_bytes = 0;
     for topic in topics.sorted() {
-        for partition in 0..topic.partitions().cast_signed() {
+        for partition in topic.partition_numbers() {
             let (partition_small_bytes, partition_derived_bytes) = overhead_bytes(&topic, partition);
             small_file_bytes += partition_small_bytes;
             derived_bytes += partition_derived_bytes;

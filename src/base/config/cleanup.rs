@@ -3,7 +3,6 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::invalid;
 use crate::base::error::{Error, Result};
 
 /// How old records of a topic are removed: Kafka's `cleanup.policy`.
@@ -60,7 +59,7 @@ impl FromStr for CleanupPolicy {
                 "delete" => cleanup.delete = true,
                 "compact" => cleanup.compact = true,
                 _ => {
-                    return Err(invalid(
+                    return Err(Error::invalid_config(
                         "cleanup.policy",
                         text,
                         "it must be delete, compact, or both, separated \

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::str::FromStr;
 
-use super::invalid;
 use crate::base::error::Error;
 
 /// How a group assigns partitions to its members, with Kafka's algorithms: `partition.assignment.strategy`.
@@ -53,7 +52,7 @@ impl FromStr for AssignmentStrategy {
         let found = Self::ALL.iter().find(|(_, name, known)| *name == text || class == Some(known));
         found.map(|(strategy, ..)| *strategy).ok_or_else(|| {
             let why = "it must be range, roundrobin, sticky or cooperative-sticky";
-            invalid("partition.assignment.strategy", text, why)
+            Error::invalid_config("partition.assignment.strategy", text, why)
         })
     }
 }

@@ -25,25 +25,25 @@ pub(crate) use topic::{Hold, IndexedBy, Setting};
 
 use std::str::FromStr;
 
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, Result};
 
-/// Returns [`ErrorKind::InvalidConfig`] for this setting unless `is_valid` is `true`.
+/// Returns an error for this setting unless `is_valid` is `true`.
 fn check(is_valid: bool, name: &'static str, value: impl ToString, why: &'static str) -> Result<()> {
-    if is_valid { Ok(()) } else { Err(invalid(name, value, why)) }
-}
-
-fn invalid(name: &'static str, value: impl ToString, why: &'static str) -> Error {
-    ErrorKind::InvalidConfig { name, value: value.to_string(), why }.into()
+    if is_valid { Ok(()) } else { Err(Error::invalid_config(name, value, why)) }
 }
 
 /// Parses the value of a property.
 fn parse<T: FromStr>(name: &'static str, value: &str) -> Result<T> {
-    value.trim().parse().map_err(|_| invalid(name, value, "it has the wrong type for this setting"))
+    value
+        .trim()
+        .parse()
+        .map_err(|_| Error::invalid_config(name, value, "it has the wrong type for this setting"))
 }
 
 /// Parses `true` or `false`, ignoring case, as Kafka does.
 fn parse_bool(name: &'static str, value: &str) -> Result<bool> {
-    parse(name, &value.to_ascii_lowercase()).map_err(|_| invalid(name, value, "it must be true or false"))
+    parse(name, &value.to_ascii_lowercase())
+        .map_err(|_| Error::invalid_config(name, value, "it must be true or false"))
 }
 
 /// Calls `set` for each property. A property that appears twice is an error.
@@ -54,7 +54,7 @@ fn each_once<'a>(
     let mut seen = std::collections::HashSet::new();
     for (name, value) in properties {
         if !seen.insert(name) {
-            return Err(invalid("property", name, "it is given twice"));
+            return Err(Error::invalid_config("property", name, "it is given twice"));
         }
         set(name, value)?;
     }
@@ -71,5 +71,5 @@ fn unknown(name: &str) -> Error {
         }
         _ => "logstead has no setting with this name",
     };
-    invalid("property", name, why)
+    Error::invalid_config("property", name, why)
 }

@@ -81,3 +81,11 @@ pub(crate) fn as_hint<T>(read: Result<T>) -> Result<Option<T>> {
         read => read.map(Some),
     }
 }
+
+/// Returns `None` if the file or the directory does not exist.
+pub(crate) fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.is_not_found() => Ok(None),
+        result => result.map(Some),
+    }
+}

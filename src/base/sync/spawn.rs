@@ -37,23 +37,16 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::thread::{Builder, JoinHandle, Scope};
 
+use super::OnDrop;
 use super::atomic64::AtomicU64;
 use crate::base::sys;
 
 static THREADS: AtomicU64 = AtomicU64::new(0);
 
-/// Counts a thread in [`THREADS`] until it ends or has failed to start.
-struct Counted;
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        THREADS.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 fn counted<'w>(work: Box<dyn FnOnce() + Send + 'w>) -> impl FnOnce() + Send + 'w {
     THREADS.fetch_add(1, Ordering::Relaxed);
-    let counted = Counted;
+    // The thread counts until it ends or has failed to start.
+    let counted = OnDrop(|| _ = THREADS.fetch_sub(1, Ordering::Relaxed));
     move || {
         let _counted = counted;
         work();

@@ -50,7 +50,7 @@ impl FromStr for Durability {
         match text {
             "disk" => Ok(Durability::Disk),
             "page-cache" => Ok(Durability::PageCache),
-            _ => Err(ErrorKind::InvalidConfig { name, value: text.to_owned(), why }.into()),
+            _ => Err(Error::invalid_config(name, text, why)),
         }
     }
 }
@@ -89,7 +89,7 @@ impl FromStr for Acks {
             "0" => Ok(Acks::None),
             "1" => Ok(Acks::Leader),
             "all" | "-1" => Ok(Acks::All),
-            _ => Err(ErrorKind::InvalidConfig { name, value: text.to_owned(), why }.into()),
+            _ => Err(Error::invalid_config(name, text, why)),
         }
     }
 }

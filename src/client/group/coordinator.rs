@@ -27,6 +27,7 @@ use super::assignor::Assignor;
 use super::losses::Losses;
 use super::slots::{MemberNo, PartitionRef, Slots, TopicLookup};
 use crate::base::sync::{Arc, AtomicBool, AtomicI64, Mutex, Notify, Ordering, callback};
+use crate::topic::TopicIndex;
 
 /// The epoch of a member that has not got or not reached a target yet.
 const NO_EPOCH: i32 = -1;
@@ -39,14 +40,14 @@ pub(crate) struct Signal {
     pub(crate) news: AtomicBool,
     /// The member's positions in partitions in which the group had not committed an offset when the member
     /// started to read them, by topic index and partition. -1 if the position is not known yet.
-    pub(crate) positions: Mutex<HashMap<(usize, i32), Arc<AtomicI64>>>,
+    pub(crate) positions: Mutex<HashMap<(TopicIndex, i32), Arc<AtomicI64>>>,
     pub(crate) existing: Mutex<Existing>,
     pub(crate) losses: Arc<Losses>,
 }
 
 impl Signal {
     /// Adds an entry to [`Signal::positions`].
-    pub(crate) fn share_position(&self, topic_index: usize, partition: i32, position: Arc<AtomicI64>) {
+    pub(crate) fn share_position(&self, topic_index: TopicIndex, partition: i32, position: Arc<AtomicI64>) {
         let mut positions = self.positions.lock();
         // Before the map grows, it forgets the partitions that the consumer has dropped.
         if positions.len() == positions.capacity() {
@@ -62,7 +63,7 @@ impl Signal {
 #[derive(Debug, Default)]
 pub(crate) struct Existing {
     /// The number of partitions, by the index of the topic.
-    pub(crate) partitions: HashMap<usize, u32>,
+    pub(crate) partitions: HashMap<TopicIndex, u32>,
     /// The consumer subscribes by a pattern, so it may want a topic that is not in its list yet.
     pub(crate) by_pattern: bool,
 }

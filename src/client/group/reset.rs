@@ -83,7 +83,7 @@ impl fmt::Display for ResetPlan {
 /// Computes the new offset of each partition of a topic, limited to the offsets that exist.
 fn plan(group: &Group, cell: &GroupCell, topic: &str, to: ResetTo) -> Result<ResetPlan> {
     let inner = group.groups.topics.get(topic)?;
-    let partitions = 0..i32::try_from(inner.partitions()).unwrap_or(i32::MAX);
+    let partitions = inner.partition_numbers();
     let names: Vec<(&str, i32)> = partitions.clone().map(|partition| (topic, partition)).collect();
     let committed = group.groups.committed(cell, &names)?;
     let mut moves = Vec::new();

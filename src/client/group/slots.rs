@@ -10,6 +10,7 @@ use std::collections::HashMap;
 
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
+use crate::topic::TopicIndex;
 
 /// Identifies a member from join to leave. Numbers are never reused.
 pub(crate) type MemberNo = u64;
@@ -21,15 +22,14 @@ pub(crate) struct PartitionRef {
     pub(super) partition: i32,
 }
 
-/// Looks up a topic name. Returns the identity of the topic that has this name now, and its number of
+/// Looks up a topic name. Returns the index of the topic that has this name now, and its number of
 /// partitions.
-pub(crate) type TopicLookup<'l> = &'l dyn Fn(&str) -> Option<(usize, u32)>;
+pub(crate) type TopicLookup<'l> = &'l dyn Fn(&str) -> Option<(TopicIndex, u32)>;
 
 /// A topic that a member subscribes or subscribed to.
 pub(super) struct TopicSlot {
     pub(super) name: Arc<str>,
-    /// Distinguishes the topic from earlier ones with the same name.
-    pub(super) topic_index: usize,
+    pub(super) topic_index: TopicIndex,
     /// 0 if the topic was deleted.
     pub(super) partitions: u32,
     /// The partitions from this number on were created after a member had subscribed.
@@ -143,12 +143,12 @@ impl Slots {
     }
 
     /// Returns a topic, unless another one has its name in the group.
-    pub(super) fn find_mut(&mut self, name: &str, topic_index: usize) -> Option<&mut TopicSlot> {
+    pub(super) fn find_mut(&mut self, name: &str, topic_index: TopicIndex) -> Option<&mut TopicSlot> {
         self.topics.get_mut(self.by_name.get(name)?).filter(|slot| slot.topic_index == topic_index)
     }
 
-    /// Returns the topic's name, its identity among topics of that name, and the partition.
-    pub(super) fn name_of(&self, partition_ref: PartitionRef) -> Option<(Arc<str>, usize, i32)> {
+    /// Returns the topic's name, its index, and the partition.
+    pub(super) fn name_of(&self, partition_ref: PartitionRef) -> Option<(Arc<str>, TopicIndex, i32)> {
         let slot = self.topics.get(&partition_ref.topic)?;
         Some((Arc::clone(&slot.name), slot.topic_index, partition_ref.partition))
     }

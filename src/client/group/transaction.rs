@@ -13,7 +13,7 @@ use std::collections::HashSet;
 use super::commit::{GroupMetadata, InTransaction, NewOffset};
 use super::offsets::PendingCommit;
 use super::{GroupCell, Groups, Moment};
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{Error, Result};
 use crate::base::sync::{Arc, callback};
 use crate::base::types::Offset;
 use crate::log::Log;
@@ -63,7 +63,7 @@ impl TxnOffsets {
             return Ok(());
         }
         let why = "the consumer belongs to another store than the transaction; commit its offsets with the consumer";
-        Err(ErrorKind::InvalidConfig { name: "group.id", value: self.member.cell.id.to_string(), why }.into())
+        Err(Error::invalid_config("group.id", &self.member.cell.id, why))
     }
 
     /// Returns an error if the consumer may not commit these offsets in a transaction that began at `began`. It must

@@ -14,9 +14,9 @@ use super::queue::{Incoming, PartitionQueue};
 use super::resume::PartitionCounts;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::{Arc, Rank, RwLock};
-use crate::topic::TopicInner;
 use crate::topic::partitioner::Sticky;
 use crate::topic::table::Table;
+use crate::topic::{TopicIndex, TopicInner};
 
 /// The queues to the partitions of one topic. Each is created when it is first used.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub(super) struct TopicQueues {
 impl TopicQueues {
     #[cold]
     fn new(shared: &Arc<ProducerShared>, topic: &Arc<TopicInner>, now_ms: i64) -> Self {
-        let seed = u64::try_from(now_ms).unwrap_or(1) ^ (topic.index as u64) << 32;
+        let seed = u64::try_from(now_ms).unwrap_or(1) ^ (topic.index.0 as u64) << 32;
         let sticky = Sticky::new(seed, topic.partitions());
         let shared = Arc::clone(shared);
         let topic = Arc::clone(topic);
@@ -159,7 +159,7 @@ pub(super) struct ByTopic {
     /// exists.
     by_table_index: Table<Arc<TopicQueues>>,
     /// By `TopicInner::index`: the topics whose entry in `by_table_index` belongs to an earlier topic.
-    later: RwLock<HashMap<usize, Arc<TopicQueues>>>,
+    later: RwLock<HashMap<TopicIndex, Arc<TopicQueues>>>,
 }
 
 impl Default for ByTopic {

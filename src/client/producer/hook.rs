@@ -8,7 +8,7 @@
 
 use std::fmt;
 
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{Error, Result};
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, callback};
 use crate::topic::BatchReceipt;
 
@@ -61,9 +61,7 @@ impl HookSlot {
         let mut hook = self.hook.lock();
         if hook.is_set() {
             let why = "the producer already has a delivery hook, which cannot be replaced";
-            return Err(
-                ErrorKind::InvalidConfig { name: "delivery hook", value: "another".to_owned(), why }.into()
-            );
+            return Err(Error::invalid_config("delivery hook", "another", why));
         }
         hook.0 = Some(Arc::new(function));
         self.is_set.store(true, Ordering::Release);

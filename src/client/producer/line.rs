@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crate::base::sync::{AtomicUsize, Mutex, Ordering};
 use crate::log::LogEnv;
+use crate::topic::TopicIndex;
 
 /// A call that has not been polled for this long is woken. If it is not polled for as long again, others pass it.
 const PATIENCE: Duration = Duration::from_millis(500);
@@ -17,7 +18,7 @@ const PATIENCE: Duration = Duration::from_millis(500);
 /// The calls that keep their order among each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Lane {
-    pub(super) topic_index: usize,
+    pub(super) topic_index: TopicIndex,
     /// `None` if any will do.
     pub(super) partition: Option<i32>,
     /// The address of the pool and the worker whose job sends the record. A job must not wait behind other senders,

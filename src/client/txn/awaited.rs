@@ -4,7 +4,7 @@
 use super::Coordinator;
 use super::slot::TxnSlot;
 use crate::base::error::Result;
-use crate::base::sync::{Arc, Mutex, Task};
+use crate::base::sync::{Arc, Mutex, OnDrop, Task};
 
 /// A transaction whose commit is awaited. If it is dropped before [`AwaitedCommit::end`], it must notify its task.
 pub(crate) trait AwaitedCommit: Send {
@@ -56,8 +56,15 @@ impl Committer {
 impl Task for Committer {
     /// Writes the queued transactions, commits them in one wave, and passes each outcome to its task.
     fn run(self: Arc<Self>) {
-        // When this is dropped, it schedules the commits that were queued meanwhile.
-        let _next = NextWave(&self);
+        // The commits that are queued meanwhile are scheduled afterwards, also after a panic.
+        let _next = OnDrop(|| {
+            let mut queue = self.coordinator().awaited.0.lock();
+            queue.is_scheduled = !queue.waiting.is_empty();
+            if queue.is_scheduled {
+                drop(queue);
+                self.schedule();
+            }
+        });
         let waiting = std::mem::take(&mut self.coordinator().awaited.0.lock().waiting);
         let mut written = Vec::new();
         let mut slots = Vec::new();
@@ -72,20 +79,6 @@ impl Task for Committer {
         }
         for (commit, outcome) in written.into_iter().zip(self.coordinator().commit_all(&slots)) {
             commit.end(outcome);
-        }
-    }
-}
-
-/// Schedules the transactions that were queued during a wave, also after a panic.
-struct NextWave<'c>(&'c Committer);
-
-impl Drop for NextWave<'_> {
-    fn drop(&mut self) {
-        let mut queue = self.0.coordinator().awaited.0.lock();
-        queue.is_scheduled = !queue.waiting.is_empty();
-        if queue.is_scheduled {
-            drop(queue);
-            self.0.schedule();
         }
     }
 }

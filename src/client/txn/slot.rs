@@ -22,7 +22,7 @@ use std::time::Duration;
 use super::codec::{StateValue, Status, by_topic};
 use super::states::{StateCache, States};
 use crate::base::error::{Error, ErrorKind, Result, each};
-use crate::base::sync::{Arc, AtomicBool, Condvar, Mutex, OnceLock, Ordering, Rank, callback};
+use crate::base::sync::{Arc, AtomicBool, Condvar, Mutex, OnDrop, OnceLock, Ordering, Rank, callback};
 use crate::base::types::Offset;
 use crate::format::record::ControlType;
 use crate::log::{Identity, Log, LogPosition, LogVersion, Markers};
@@ -116,17 +116,6 @@ enum IfBusy {
 enum AbortedBy {
     Owner,
     AnyThread,
-}
-
-/// Clears [`SlotState::is_writing_markers`] when it is dropped, so that a close does not wait for a thread that has
-/// panicked.
-struct WritingMarkers<'s>(&'s TxnSlot);
-
-impl Drop for WritingMarkers<'_> {
-    fn drop(&mut self) {
-        self.0.state.lock().is_writing_markers = false;
-        self.0.changed.notify_all();
-    }
 }
 
 /// A partition of the transaction.
@@ -416,7 +405,11 @@ impl TxnSlot {
             state.is_writing_markers = true;
             (kind, state.epoch, state.partitions.clone())
         };
-        let writing = WritingMarkers(self);
+        // A close must not wait for a thread that has panicked.
+        let writing = OnDrop(|| {
+            self.state.lock().is_writing_markers = false;
+            self.changed.notify_all();
+        });
         if kind == ControlType::Abort {
             // Only a broker that takes over the files needs this record. Recovery aborts without it too.
             let _ = self.prepare_abort();

@@ -90,9 +90,8 @@ impl PassphraseKey {
         }
         // The first unlock sets the key of this keyring. Later ones must find the same key.
         if self.key.get_or_init(|| key.clone()).id() != key.id() {
-            let value = key.id().to_string();
             let why = "it has the key of another store; use one for each store";
-            return Err(ErrorKind::InvalidConfig { name: "PassphraseKey", value, why }.into());
+            return Err(Error::invalid_config("PassphraseKey", key.id(), why));
         }
         Ok(key)
     }

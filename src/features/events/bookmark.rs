@@ -88,7 +88,6 @@ impl FromStr for Bookmark {
             Some(Bookmark { position: position.parse().ok()?, sum: u32::from_str_radix(sum, 16).ok()? })
         });
         let why = "it must be the text of a Bookmark, such as 17-09af3c2e";
-        parsed
-            .ok_or_else(|| ErrorKind::InvalidConfig { name: "bookmark", value: text.to_owned(), why }.into())
+        parsed.ok_or_else(|| Error::invalid_config("bookmark", text, why))
     }
 }

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use super::Events;
 use super::holds::ReactionWatch;
 use crate::base::sync::Arc;
-use crate::{ErrorKind, Offset, Result};
+use crate::{Error, Offset, Result};
 
 /// The state that the commands of a reaction share.
 pub(super) struct ReactionCommands {
@@ -69,7 +69,7 @@ impl<'a> ReactionCommand<'a> {
         } else {
             return Ok(());
         };
-        Err(ErrorKind::InvalidConfig { name: "reaction", value: self.request_id.clone(), why }.into())
+        Err(Error::invalid_config("reaction", &self.request_id, why))
     }
 
     /// Returns `None` for a command in another event store, whose erasures the reaction does not see.

@@ -7,7 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use super::space::lacks_space;
-use crate::ErrorKind;
+use crate::{ErrorKind, Group, RecordRef};
 
 /// The error of a handler that could not process a record.
 ///
@@ -82,9 +82,7 @@ impl HandlerError {
 
     /// Creates the error for a panic with this payload.
     pub(crate) fn panicked(payload: &(dyn Any + Send)) -> Self {
-        let text = payload.downcast_ref::<&str>().copied();
-        let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-        let error = text.unwrap_or("a panic without a message").into();
+        let error = panic_message(payload).unwrap_or("a panic without a message").into();
         HandlerError { error, kind: PANIC, permanent: false, wait: None }
     }
 
@@ -156,6 +154,24 @@ impl fmt::Display for HandlerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.error, f)
     }
+}
+
+/// Returns the error for a record at which the handler of a group has failed.
+pub(crate) fn handler_failed(group: &Group, record: RecordRef<'_>, attempts: u32, why: String) -> ErrorKind {
+    let group = group.id().to_owned();
+    let topic = record.topic().to_owned();
+    ErrorKind::HandlerFailed {
+        group,
+        topic,
+        partition: record.partition(),
+        offset: record.offset(),
+        attempts,
+        why,
+    }
+}
+
+pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> Option<&str> {
+    payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(String::as_str))
 }
 
 impl fmt::Debug for HandlerError {

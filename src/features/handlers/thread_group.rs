@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use crate::base::error::op;
-use crate::base::sync::Process;
+use crate::base::sync::{OnDrop, Process};
 use crate::{Error, ErrorKind, Result};
 
 thread_local! {
@@ -111,7 +111,11 @@ impl<C: Stoppable> ThreadGroup<C> {
         let spawned = crate::base::sync::spawn_for_handler(name, move || {
             context.signal().enter();
             // When this thread ends, even by a panic, the others are signalled to stop.
-            let _stop = StopOnDrop(&*context);
+            let _stop = OnDrop(|| {
+                if !context.is_stopping() {
+                    context.stop();
+                }
+            });
             work(&context);
         });
         self.threads.push(spawned.map_err(|error| Error::io(name.as_ref(), op::START_THREAD, &error))?);
@@ -163,15 +167,5 @@ impl<C: Stoppable> Drop for ThreadGroup<C> {
     fn drop(&mut self) {
         // A drop cannot return an error.
         let _ = self.stop_and_join();
-    }
-}
-
-struct StopOnDrop<'c, C: Stoppable>(&'c C);
-
-impl<C: Stoppable> Drop for StopOnDrop<'_, C> {
-    fn drop(&mut self) {
-        if !self.0.is_stopping() {
-            self.0.stop();
-        }
     }
 }

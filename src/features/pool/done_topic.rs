@@ -5,6 +5,7 @@
 //! code that resets or deletes an offset need not update this topic.
 
 use super::done_ahead::StoredDoneList;
+use crate::base::failures::Work;
 use crate::base::types::TopicRole;
 use crate::topic::internal::Purpose;
 use crate::{Acks, CleanupPolicy, ErrorKind, Group, Record, Result, TopicConfig, TopicPartition};
@@ -18,9 +19,19 @@ fn key(group: &Group, name: &TopicPartition) -> String {
     format!("{}-{} {}", name.topic, name.partition, group.id())
 }
 
-/// Appends the done list of a partition durably, and returns a reference to it for the metadata of the committed
-/// offset.
+/// The name of the work on done lists in the store's list of failures.
+pub(super) const ACTIVITY: &str = "list of done records";
+
+/// Stores the done list of a partition durably, and returns a reference to it for the metadata of the committed offset.
+/// A failure is listed among those of the store, and the caller still commits the offset: without the list some records
+/// are handled again, but without the commit even more.
 pub(super) fn store(group: &Group, name: &TopicPartition, list: &str) -> Result<StoredDoneList> {
+    let stored = append(group, name, list);
+    group.store().failures().report(Work::Pool, format_args!("{}: {ACTIVITY}", group.id()), &stored);
+    stored
+}
+
+fn append(group: &Group, name: &TopicPartition, list: &str) -> Result<StoredDoneList> {
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
     // The list belongs to a commit, so it is stored even in a full store and on a full disk.
     let topic = group.store().open_topic_for_commits(TOPIC, &config)?;

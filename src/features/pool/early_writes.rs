@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::context::{Activity, PoolContext};
+use super::context::PoolContext;
 use super::done_topic;
 use super::handler::commit_without_sync;
 use crate::features::handlers::Stoppable;
@@ -96,12 +96,9 @@ pub(super) fn store_long_done_lists(
         let list = context.schedule(|schedule| schedule.done_list_to_store(name, offset.offset, which));
         let Some(list) = list else { continue };
         bytes += list.len();
-        // An error is only reported, and the offset is still committed. Without the stored list the next pool repeats
-        // some records, but without the commit it would repeat even more.
-        let stored = done_topic::store(&context.group, name, &list);
-        context.report(Activity::DoneRecords, &stored);
-        if let Ok(stored) = stored {
-            context.schedule(|schedule| schedule.refer_to(name, stored, offset));
+        match done_topic::store(&context.group, name, &list) {
+            Ok(stored) => context.schedule(|schedule| schedule.refer_to(name, stored, offset)),
+            Err(error) => context.keep_last_error(&error),
         }
     }
     bytes

@@ -60,6 +60,7 @@ impl StoredPosition {
 
     /// Keeps the position before this record.
     pub(crate) fn leave_open(&mut self, record: RecordRef<'_>) {
+        debug_assert!(self.open.last().is_none_or(|last| *last < record.offset()));
         self.open.push(record.offset());
     }
 
@@ -114,16 +115,7 @@ impl StoredPosition {
         if !self.ahead.write(&mut metadata, read.clone(), &mut self.open.iter().copied()) {
             let list = self.ahead.whole(read.clone(), &mut self.open.iter().copied());
             stored_bytes = list.len();
-            match done_topic::store(&self.group, &self.name, &list) {
-                Ok(stored) => self.ahead.stored = Some(stored),
-                // Without the commit, even more records would be repeated.
-                Err(error) => self.group.store().failures().warn(format_args!(
-                    "group {:?} cannot store its list of done records in {}, so some may be handled again: {}",
-                    self.group.id(),
-                    self.name,
-                    error.without_data()
-                )),
-            }
+            self.ahead.stored = done_topic::store(&self.group, &self.name, &list).ok().or(self.ahead.stored);
             metadata.clear();
             self.ahead.write(&mut metadata, read.clone(), &mut self.open.iter().copied());
         }

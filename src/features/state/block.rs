@@ -6,6 +6,8 @@
 
 use std::cmp::Ordering;
 
+use crate::format::record::varint::push_unsigned;
+
 /// A block is split when it has more bytes than this.
 const BYTES_MAX: usize = 1_024;
 /// Blocks grow in steps of this size, because doubling them would waste too much memory.
@@ -50,14 +52,6 @@ pub(super) struct Position {
     /// The length of the prefix that the key shares with the key of the row at this position.
     shared_with_next: usize,
     pub(super) exists: bool,
-}
-
-fn write_length(mut length: usize, out: &mut Vec<u8>) {
-    while length >= 0x80 {
-        out.push(length as u8 | 0x80);
-        length >>= 7;
-    }
-    out.push(length as u8);
 }
 
 /// Returns the length of the common prefix.
@@ -349,8 +343,8 @@ impl Block {
 
 /// Writes the part of a row that precedes its value.
 fn write_key(shared: usize, rest_of_key: &[u8], value_len: usize, out: &mut Vec<u8>) {
-    write_length(shared, out);
-    write_length(rest_of_key.len(), out);
-    write_length(value_len, out);
+    push_unsigned(shared as u64, out);
+    push_unsigned(rest_of_key.len() as u64, out);
+    push_unsigned(value_len as u64, out);
     out.extend_from_slice(rest_of_key);
 }

@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use super::ids::StateId;
 use crate::features::codec::reason;
-use crate::features::handlers::HandlerError;
+use crate::features::handlers::{HandlerError, panic_message};
 use crate::{Error, ErrorKind};
 
 /// The result of a step for one record.
@@ -75,11 +75,8 @@ impl Fault {
 
     #[cold]
     pub(super) fn panicked(payload: &(dyn Any + Send)) -> Box<Self> {
-        let text = payload.downcast_ref::<&str>().copied();
-        let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-        Box::new(Fault::Record(
-            format!("a function panicked: {}", text.unwrap_or("without a message")).into(),
-        ))
+        let text = panic_message(payload).unwrap_or("without a message");
+        Box::new(Fault::Record(format!("a function panicked: {text}").into()))
     }
 }
 

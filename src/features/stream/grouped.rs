@@ -255,9 +255,7 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
             rows.put(task, key, &new, time)?;
             results.send(task, key, &new, &old, time)
         }));
-        let table = Table::aggregated(app, step, node, rows_getter(rows));
-        table.fed_by(self.fed_by);
-        table
+        Table::aggregated(app, step, node, rows_getter(rows), self.fed_by)
     }
 }
 

@@ -56,13 +56,13 @@ impl Builder {
     pub(super) fn read_topic<K: Data, V: Data>(
         &self,
         topic: TopicId,
-        key: fn(&[u8]) -> Result<K::Inner, HandlerError>,
+        key: impl Fn(&[u8]) -> Result<K::Inner, HandlerError> + Send + Sync + 'static,
         value: fn(&[u8]) -> Result<V::Inner, HandlerError>,
     ) -> Stream<'_, K, V> {
         let out: Arc<Records<K, V>> = Edge::new();
         let next = Arc::clone(&out);
         let step = self.read_raw(topic, move |task, raw_key, raw_value, time| {
-            let key = decode(raw_key, key, "the key cannot be decoded")?;
+            let key = decode(raw_key, &key, "the key cannot be decoded")?;
             let value = decode(raw_value, value, "the value cannot be decoded")?;
             next.send(task, &key, &value, time)
         });

@@ -189,10 +189,7 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
             rows.put(task, key, &result, time)?;
             results.send(task, key, &result, &old, time)
         }));
-        let table = Table::aggregated(self.app, step, node, rows_getter(rows));
-        // Link the state to the repartition topic that feeds it, so that naming the table also names that topic.
-        table.fed_by(Some(self.fed_by));
-        table
+        Table::aggregated(self.app, step, node, rows_getter(rows), Some(self.fed_by))
     }
 }
 

@@ -1,12 +1,9 @@
 //! Reading topics whose keys are windows. Kafka's encoding of these keys has neither the window size nor whether the
 //! window is a session, so the program has to specify both.
 
-use std::sync::Arc;
-
 use super::builder::Builder;
-use super::edge::{Edge, Records};
 use super::serde::{Data, Serde, Stored};
-use super::steps::{Partitioning, Stream, decode};
+use super::steps::{Partitioning, Stream};
 use super::windows::{TimeWindows, Windowed, split_time};
 use crate::features::handlers::HandlerError;
 
@@ -57,16 +54,10 @@ impl Builder {
         window: impl Fn(&[u8]) -> Result<Windowed<K>, HandlerError> + Send + Sync + 'static,
     ) -> Stream<'_, Windowed<K>, V> {
         let topic = self.graph().topic(topic);
-        let out: Arc<Records<Windowed<K>, V>> = Edge::new();
-        let next = Arc::clone(&out);
-        let step = self.read_raw(topic, move |task, key, value, time| {
-            let key = decode(key, &window, "the key cannot be decoded")?;
-            let value = decode(value, V::Inner::receive, "the value cannot be decoded")?;
-            next.send(task, &key, &value, time)
-        });
-        self.graph().window_sources.push((step, kind));
+        let stream = self.read_topic::<Windowed<K>, V>(topic, window, V::Inner::receive);
+        self.graph().window_sources.push((stream.step, kind));
         // A rekeyed stream is repartitioned before a step that needs all records of a key. That is necessary here,
         // because the topic was partitioned by other bytes of the windowed key than those that a repartition uses.
-        Stream::new(self, step, out, Partitioning::Rekeyed)
+        Stream::new(self, stream.step, stream.out, Partitioning::Rekeyed)
     }
 }

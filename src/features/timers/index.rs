@@ -81,6 +81,7 @@ impl Index {
     /// that. A *hold* keeps a timer from firing while a record with its id is written but not read back, because that
     /// record may cancel or replace it.
     pub(super) fn advance(&mut self, position: Offset) {
+        debug_assert!(position >= self.position);
         self.position = position;
         // Each occurrence of an id in `unread` is one hold.
         while self.unread.front().is_some_and(|(end, _)| *end <= position) {

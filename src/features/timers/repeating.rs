@@ -14,7 +14,7 @@ use super::shared::{Hold, SharedTimers};
 use super::timer::{Change, Timer};
 use crate::base::config::to_ms;
 use crate::base::sync::Arc;
-use crate::{Acks, ErrorKind, Record, Result};
+use crate::{Acks, Error, ErrorKind, Record, Result};
 
 /// The topic's entry for the id of a repeating timer.
 enum Stored {
@@ -72,7 +72,7 @@ impl Timers {
         let shared = self.writable("Timers::repeat")?;
         if period.is_zero() {
             let why = "a timer that repeats needs a period of at least a millisecond";
-            return Err(ErrorKind::InvalidConfig { name: "period", value: "0".to_owned(), why }.into());
+            return Err(Error::invalid_config("period", "0", why));
         }
         let timer = Change::set(&shared.store, &shared.topic, id, shared.after(period), record)?;
         let repetition = Repetition { period_ms: to_ms(period).try_into().unwrap_or(i64::MAX), timer };

@@ -202,10 +202,7 @@ impl ServiceContext {
 
     /// Begins the timers in a topic, if its first value is one. The program may have a table of its own with this name.
     fn begin_stored(&self, name: &str) -> Result<()> {
-        let topic = match self.store.topic(name) {
-            Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => return Ok(()),
-            topic => topic?,
-        };
+        let Some(topic) = self.store.find_topic(name)? else { return Ok(()) };
         for stored in topic.raw_partition(0)?.range(..)? {
             let is_timer = match stored {
                 Ok(stored) if stored.record().value().is_none() || stored.record().is_erased() => continue,

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 
 use super::Key;
-use crate::base::sync::{Arc, thread_local};
+use crate::base::sync::{Arc, OnDrop, thread_local};
 
 thread_local! {
     /// The keys for the append that this thread is making.
@@ -35,14 +35,8 @@ impl Prepared {
     /// Calls `append`, whose records get these keys. It must append on this thread, and only to the log that the keys
     /// were prepared for.
     pub(crate) fn use_for<T>(&self, append: impl FnOnce() -> T) -> T {
-        struct ClearOnDrop;
-        impl Drop for ClearOnDrop {
-            fn drop(&mut self) {
-                IN_USE.with(RefCell::take);
-            }
-        }
         IN_USE.with(|keys| keys.replace(self.clone()));
-        let _clear = ClearOnDrop;
+        let _clear = OnDrop(|| drop(IN_USE.with(RefCell::take)));
         append()
     }
 }

@@ -1,6 +1,7 @@
 //! The names of files in a partition's directory, such as `00000000000000000042.log`.
 
 use crate::base::types::Offset;
+use crate::disk::Entry;
 
 /// The kind of a file in a partition's directory, according to its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +18,19 @@ pub(crate) enum SegmentFile {
     Cleaned,
     /// Output of a finished compaction whose last rename is missing.
     Swap,
+}
+
+/// Returns the base offset of a `.log` file with this name.
+pub(crate) fn base_of_log(name: &str) -> Option<Offset> {
+    if let SegmentFile::Log(base) = SegmentFile::parse(name)? { Some(base) } else { None }
+}
+
+/// Returns the `.log` files among these entries with their base offsets, in ascending order.
+pub(crate) fn logs_among<'e>(entries: impl IntoIterator<Item = &'e Entry>) -> Vec<(Offset, &'e Entry)> {
+    let mut logs =
+        Vec::from_iter(entries.into_iter().filter_map(|entry| Some((base_of_log(&entry.name)?, entry))));
+    logs.sort_by_key(|(base, _)| *base);
+    logs
 }
 
 impl SegmentFile {

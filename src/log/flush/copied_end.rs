@@ -7,7 +7,7 @@
 use std::path::Path;
 
 use super::committed_file::{Committed, FILE_NAME, LISTING_AT};
-use crate::base::error::Result;
+use crate::base::error::{Result, if_found};
 use crate::base::sync::Mutex;
 use crate::base::types::Offset;
 use crate::disk::{Open, Storage};
@@ -25,9 +25,8 @@ pub(in crate::log) fn read_ends(
     storage: &dyn Storage,
     dir: &Path,
 ) -> Result<(Option<Committed>, Option<Offset>)> {
-    let file = match storage.open(&dir.join(FILE_NAME), Open::Read) {
-        Err(error) if error.is_not_found() => return Ok((None, None)),
-        file => file?,
+    let Some(file) = if_found(storage.open(&dir.join(FILE_NAME), Open::Read))? else {
+        return Ok((None, None));
     };
     let mut content = [0; FILE_BYTES];
     file.read_at(&mut content, 0)?;

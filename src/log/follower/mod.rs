@@ -37,13 +37,13 @@ use super::recovery::bounds::{Listing, SavedBounds};
 use super::recovery::open::Opening;
 use super::recovery::start;
 use super::{Log, LogEnv, OpenHints, checkpoint};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, if_found};
 use crate::base::limits::BATCH_HEADER_BYTES;
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
 use crate::base::types::{Durability, Offset, ReadVisibility};
 use crate::disk::{DirStamp, Entry, File, Open, read_small};
 use crate::format::record::BatchHeader;
-use crate::format::segment::name::{self, SegmentFile};
+use crate::format::segment::name::{self};
 use crate::format::segment::{Fault, ScanStep, Segment};
 use last_batch::LastBatch;
 use quiet::QuietState;
@@ -457,11 +457,8 @@ impl<'l> Follower<'l> {
             return Ok(None);
         }
         // If the writer has rolled, the next segment is named after the end of this one.
-        match self.log.env.storage.open(&self.log.dir.join(name::log(end)), Open::Read) {
-            Ok(_) => Ok(Some(Reload::Names)),
-            Err(error) if error.is_not_found() => Ok(None),
-            Err(error) => Err(error),
-        }
+        let next = if_found(self.log.env.storage.open(&self.log.dir.join(name::log(end)), Open::Read))?;
+        Ok(next.map(|_| Reload::Names))
     }
 
     /// Returns true if the name of a segment leads to a longer file than the open one.
@@ -594,14 +591,8 @@ impl<'l> Follower<'l> {
     /// Returns true if the `.log` files in `entries` do not match the known segments: one is missing, shorter or
     /// replaced, or a later one exists.
     fn differs_from_listing(&self, state: &FollowerProgress, entries: Vec<Entry>) -> Result<bool> {
-        // The bases and lengths of the `.log` files.
-        let mut listed = Vec::new();
-        for entry in entries {
-            if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&entry.name) {
-                listed.push((base, entry.len));
-            }
-        }
-        listed.sort_unstable();
+        let listed =
+            Vec::from_iter(name::logs_among(&entries).into_iter().map(|(base, log)| (base, log.len)));
         let segments = self.log.segments.all();
         let last_base = segments.last().map_or(-1, |last| last.base());
         // If the writer publishes its end in `logstead-committed`, a later segment counts only when that end reaches
@@ -895,10 +886,8 @@ pub(super) fn while_moving<T>(
 /// Returns true if the file exists, and has more than preallocated zeros at `position`.
 fn has_batch_at(file: Result<Arc<dyn File>>, position: u64) -> Result<bool> {
     let mut header = [0; BATCH_HEADER_BYTES];
-    match file {
-        Err(error) if error.is_not_found() => Ok(false),
-        file => file?.read_at(&mut header, position).map(|_| header.iter().any(|byte| *byte != 0)),
-    }
+    let Some(file) = if_found(file)? else { return Ok(false) };
+    file.read_at(&mut header, position).map(|_| header.iter().any(|byte| *byte != 0))
 }
 
 /// A small file that is damaged counts as missing.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::progress::Progress;
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{Error, Result};
 
 /// The settings for [`Store::archive_to`](crate::Store::archive_to).
 #[derive(Clone, Debug)]
@@ -154,9 +154,7 @@ impl ArchiveConfig {
     pub(super) fn validate(&self) -> Result<()> {
         let times = [("interval", self.interval), ("timeout", Some(self.timeout))];
         match times.into_iter().find(|(_, time)| *time == Some(Duration::ZERO)) {
-            Some((name, _)) => {
-                Err(ErrorKind::InvalidConfig { name, value: "0".to_owned(), why: "it must be longer" }.into())
-            }
+            Some((name, _)) => Err(Error::invalid_config(name, "0", "it must be longer")),
             None => Ok(()),
         }
     }

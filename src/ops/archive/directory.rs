@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use super::objects::{Objects, is_random_id, random_id};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, if_found};
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering};
 use crate::disk::{EntryKind, LOCK_FILE, Open, Storage, resolve, write_new};
 use crate::store::{ClosedStore, StoreOptions, sync_above};
@@ -231,19 +231,13 @@ impl Objects for Directory {
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        match self.0.storage.list(&self.0.folder(folder)?) {
-            Err(error) if error.is_not_found() => Ok(Vec::new()),
-            Err(error) => Err(to_io(error)),
-            Ok(entries) => Ok(entries.into_iter().map(|entry| entry.name).collect()),
-        }
+        let entries = if_found(self.0.storage.list(&self.0.folder(folder)?)).map_err(to_io)?;
+        Ok(entries.into_iter().flatten().map(|entry| entry.name).collect())
     }
 
     fn delete(&self, name: &str) -> io::Result<()> {
         let (folder, path) = self.0.paths(name)?;
-        match self.0.delete(&folder, &path) {
-            Err(error) if !error.is_not_found() => Err(to_io(error)),
-            _ => Ok(()),
-        }
+        if_found(self.0.delete(&folder, &path)).map(drop).map_err(to_io)
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::format::{self, ANSWER, Answer, Op, Outcome, REQUEST, Request, Ticket, refused};
 use super::{apply, records};
 use crate::admin::Maintenance;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, if_found};
 use crate::base::limits::{INBOX_FILES_MAX, REQUEST_BYTES_MAX};
 use crate::base::random::random_bytes;
 use crate::base::sync::{Mutex, callback};
@@ -17,7 +17,7 @@ use crate::base::sys::now_ms;
 use crate::disk::{Open, Watch};
 use crate::log::{origin, store_status};
 use crate::store::ClosedStore;
-use crate::store::inbox::{InboxDir, InboxRole, Opener, Stage, unless_not_found};
+use crate::store::inbox::{InboxDir, InboxRole, Opener, Stage};
 use crate::{Store, StoreOptions};
 
 /// How long a caller waits for an unknown holder of the store's lock, which may not have written its description yet.
@@ -374,7 +374,7 @@ impl Caller {
     ///
     /// The stages are checked in the order of the renames, so that a concurrent rename cannot hide the file.
     fn check_request(&self, id: u128, is_writer_gone: bool, is_over: bool) -> Result<Option<AttemptResult>> {
-        let open = |stage| unless_not_found(self.dir.storage.open(&self.dir.file(id, stage), Open::Read));
+        let open = |stage| if_found(self.dir.storage.open(&self.dir.file(id, stage), Open::Read));
         // A successful removal proves that the request was never claimed.
         if is_writer_gone || is_over {
             if self.dir.remove(id, Stage::Request)? {
@@ -399,7 +399,7 @@ impl Caller {
     /// Reads and removes the answer to the request `id`, if it exists. An answer that cannot be decoded counts as lost.
     fn take_answer(&self, id: u128) -> Result<Option<AttemptResult>> {
         let path = self.dir.file(id, Stage::Answer);
-        let Some(file) = unless_not_found(self.dir.storage.open(&path, Open::Read))? else { return Ok(None) };
+        let Some(file) = if_found(self.dir.storage.open(&path, Open::Read))? else { return Ok(None) };
         let bytes = format::read(file.as_ref())?;
         drop(file);
         // If this fails, the writer removes the file later.
@@ -421,6 +421,6 @@ fn in_doubt(cause: &Error, is_running: bool, ticket: &Ticket) -> Error {
 
 /// Returns the file id of `meta.properties`, which identifies the store because a store keeps that file.
 fn store_id(dir: &InboxDir) -> Result<Option<(u64, u64)>> {
-    Ok(unless_not_found(dir.storage.open(&dir.path.with_file_name(origin::FILE_NAME), Open::Read))?
+    Ok(if_found(dir.storage.open(&dir.path.with_file_name(origin::FILE_NAME), Open::Read))?
         .map(|file| file.id()))
 }

@@ -83,7 +83,7 @@ impl StoreInner {
         let topics = self.topics.sorted();
         let mut logs = Vec::new();
         for topic in &topics {
-            for partition in 0..topic.partitions().cast_signed() {
+            for partition in topic.partition_numbers() {
                 let log = topic.opened_log(partition).or_else(|| topic.log(partition).ok())?;
                 // There is no summary if a log is no longer in use. Nor is there one if a broker has created the log,
                 // because a broker can add topics without changing the catalog.

@@ -5,11 +5,11 @@
 
 use std::path::Path;
 
-use super::log_files;
-use crate::base::error::Result;
+use crate::base::error::{Result, if_found};
 use crate::base::types::{Offset, TopicName};
 use crate::disk::{Open, Storage};
 use crate::format::record::{RecordIter, decompress};
+use crate::format::segment::name::logs_among;
 use crate::format::segment::{Scan, ScanStep};
 use crate::topic::catalog::TopicId;
 
@@ -35,13 +35,10 @@ pub(super) enum InCluster {
 /// Replays the newest snapshot of the cluster's metadata and the log after it, and returns the state of `topic`.
 pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Result<InCluster> {
     let dir = root.join(DIRECTORY);
-    let files = match storage.list(&dir) {
-        Err(error) if error.is_not_found() => return Ok(InCluster::Unknown),
-        files => files?,
-    };
+    let Some(files) = if_found(storage.list(&dir))? else { return Ok(InCluster::Unknown) };
     let snapshot = files.iter().filter_map(|file| Some((end_of_snapshot(&file.name)?, file)));
     let snapshot = snapshot.max_by_key(|(end, _)| *end);
-    let logs = log_files(&files);
+    let logs = logs_among(&files);
 
     let name = compact_string(topic);
     let mut state = InCluster::Missing;

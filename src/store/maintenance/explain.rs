@@ -108,7 +108,7 @@ fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
     let config = topic.config();
     let time = topic.env.checked_now();
     let mut partitions = Vec::new();
-    for partition in 0..i32::try_from(topic.partitions()).unwrap_or(0) {
+    for partition in topic.partition_numbers() {
         let log = match topic.log(partition) {
             // This is a broker's topic, and the directory contains only some of its partitions.
             Err(error) if matches!(error.kind(), crate::base::error::ErrorKind::UnknownPartition { .. }) => {

@@ -57,7 +57,7 @@ impl fmt::Debug for Interrupted {
 /// A coordinator with its topics and the time.
 struct Bench {
     group: Coordinator,
-    topics: HashMap<&'static str, (usize, u32)>,
+    topics: HashMap<&'static str, (TopicIndex, u32)>,
     now: Duration,
     signals: HashMap<MemberNo, Arc<Signal>>,
 }
@@ -73,7 +73,7 @@ impl Bench {
     fn new() -> Bench {
         Bench {
             group: Coordinator::new(0),
-            topics: HashMap::from([("t", (0, 4))]),
+            topics: HashMap::from([("t", (TopicIndex(0), 4))]),
             now: Duration::from_secs(1),
             signals: HashMap::new(),
         }
@@ -391,7 +391,7 @@ fn created_extended_and_deleted_topics_change_the_assignment() {
     let a = bench.join(&["t", "u"]);
     assert_eq!(bench.poll(a).unwrap().taken, ALL, "a topic that is not there is waited for");
     let mut version = 0;
-    let mut change = |bench: &mut Bench, topic, now: Option<(usize, u32)>| {
+    let mut change = |bench: &mut Bench, topic, now: Option<(TopicIndex, u32)>| {
         version += 1;
         match now {
             Some(now) => bench.topics.insert(topic, now),
@@ -400,26 +400,26 @@ fn created_extended_and_deleted_topics_change_the_assignment() {
         let topics = bench.topics.clone();
         bench.group.refresh(version, &|name| topics.get(name).copied());
     };
-    change(&mut bench, "u", Some((1, 1)));
+    change(&mut bench, "u", Some((TopicIndex(1), 1)));
     assert_eq!(bench.poll(a).unwrap().taken, [("u", 0)]);
-    change(&mut bench, "u", Some((1, 3)));
+    change(&mut bench, "u", Some((TopicIndex(1), 3)));
     assert_eq!(bench.poll(a).unwrap().taken, [("u", 1), ("u", 2)]);
     change(&mut bench, "t", None);
     assert_eq!(bench.poll(a).unwrap().back, ALL);
-    change(&mut bench, "t", Some((2, 2)));
+    change(&mut bench, "t", Some((TopicIndex(2), 2)));
     assert_eq!(bench.poll(a).unwrap().taken, [("t", 0), ("t", 1)]);
-    change(&mut bench, "u", Some((3, 3)));
+    change(&mut bench, "u", Some((TopicIndex(3), 3)));
     let told = bench.poll(a).unwrap();
     assert_eq!((told.back.len(), told.taken.len()), (3, 3), "made anew, it is another topic");
     let epoch = bench.group.epoch;
-    change(&mut bench, "other", Some((4, 1)));
+    change(&mut bench, "other", Some((TopicIndex(4), 1)));
     assert_eq!(bench.group.epoch, epoch, "what nobody wants is no change");
 }
 
 #[test]
 fn an_invalid_assignment_is_rejected_with_the_reason() {
     let mut bench = Bench::new();
-    bench.topics.insert("u", (1, 1));
+    bench.topics.insert("u", (TopicIndex(1), 1));
     let a = bench.join(&["t"]);
     bench.poll(a).unwrap();
     bench.join(&["u"]);

@@ -15,7 +15,7 @@ use super::entries::{Entries, write_terminated};
 use crate::base::sync::{Arc, Weak, callback};
 use crate::features::codec::Key;
 use crate::features::state::{KeyRange, Overlay, Visit};
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 
 /// Gets the pair of a row's key and value, and adds its index keys.
 pub(super) type Function = dyn Fn(&dyn Any, &mut KeyBuffer) + Send + Sync;
@@ -169,7 +169,7 @@ impl Index {
     fn panic_error(&self, key: &[u8]) -> Error {
         let value = format!("the function at {}, for {}", self.location, self.decoder.describe(key));
         let why = "it panicked, or a codec of the view did; correct it, or change or delete the row";
-        ErrorKind::InvalidConfig { name: "index_by", value, why }.into()
+        Error::invalid_config("index_by", value, why)
     }
 }
 

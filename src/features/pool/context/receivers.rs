@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use super::{PoolContext, PoolState};
 use crate::ErrorKind;
-use crate::base::sync::{MutexGuard, Notify};
+use crate::base::sync::{MutexGuard, Notify, OnDrop};
 use crate::features::handlers::{HandlerError, Stoppable};
 use crate::features::pool::outcome::Outcome;
 use crate::features::pool::scheduler::Next;
@@ -216,16 +216,10 @@ impl PoolContext {
     /// must not wait for a poll meanwhile, because the reader may itself be waiting for their jobs to end. So all of
     /// them are woken.
     pub(super) fn mark_reader_blocked(&self) -> impl Sized + '_ {
-        struct Waiting<'c>(&'c PoolContext);
-        impl Drop for Waiting<'_> {
-            fn drop(&mut self) {
-                self.0.state.lock().receivers.reader_waits -= 1;
-            }
-        }
         let mut state = self.state.lock();
         state.receivers.reader_waits += 1;
         self.unlock_and_wake(state, usize::MAX);
-        Waiting(self)
+        OnDrop(|| self.state.lock().receivers.reader_waits -= 1)
     }
 
     /// Marks the pool as ended and wakes all waiters. Call it when the reader has ended.

@@ -57,10 +57,8 @@ impl Logbook {
             sent: SentRecords::default(),
             pending: None,
         };
-        let partition = match store.topic(&logbook.name) {
-            Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => return Ok(logbook),
-            topic => topic?.partition(0)?,
-        };
+        let Some(topic) = store.find_topic(&logbook.name)? else { return Ok(logbook) };
+        let partition = topic.partition(0)?;
         logbook.sent = new_set(partition.try_size_bytes()?);
         for records in partition.scan(partition.try_log_start_offset()?) {
             for record in &records? {

@@ -17,16 +17,39 @@ use crate::Offset;
 use crate::features::pool::task::{ALL_EVENTS, Item, QueueId};
 
 /// A deadline waits for this many reactions in a row. A chain that never ends would hold it back for ever.
-pub(crate) const CHAIN_MAX: u8 = 16;
+const CHAIN_MAX: u8 = 16;
+
+/// The place of an event in a chain of reactions, which says whether a deadline waits for it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Lineage {
+    root: Offset,
+    /// The number of reactions from the root to the event.
+    depth: u8,
+}
+
+impl Lineage {
+    /// Returns the lineage of an event that inherits no root.
+    pub(crate) fn of_root(root: Offset) -> Lineage {
+        Lineage { root, depth: 0 }
+    }
+
+    /// Returns the lineage of the events that a reaction to this one appends, unless the chain is too long.
+    pub(crate) fn of_effects(self) -> Option<Lineage> {
+        if self.depth == CHAIN_MAX { None } else { Some(Lineage { depth: self.depth + 1, ..self }) }
+    }
+
+    /// Returns true if a deadline with this barrier waits for the event.
+    pub(crate) fn is_before(self, barrier: Offset) -> bool {
+        self.root < barrier
+    }
+}
 
 /// The origin of an event that a reaction has appended.
 #[derive(Clone, Copy, Debug)]
 struct Cause {
     /// The process of the reaction.
     key: u64,
-    root: Offset,
-    /// The number of reactions from the root to the event.
-    depth: u8,
+    lineage: Lineage,
 }
 
 #[derive(Debug, Default)]
@@ -45,12 +68,13 @@ impl Gate {
     fn insert(&mut self, offset: Offset, cause: Cause) {
         self.remove(offset);
         self.causes.insert(offset, cause);
-        self.roots.insert((cause.key, cause.root, offset));
+        self.roots.insert((cause.key, cause.lineage.root, offset));
+        debug_assert!(cause.lineage.root < offset && self.roots.len() == self.causes.len());
     }
 
     fn remove(&mut self, offset: Offset) -> Option<Cause> {
         let cause = self.causes.remove(&offset)?;
-        self.roots.remove(&(cause.key, cause.root, offset));
+        self.roots.remove(&(cause.key, cause.lineage.root, offset));
         Some(cause)
     }
 
@@ -113,14 +137,12 @@ impl Schedule {
         if !has_deadline || self.leading_assignment() != Some(item.queue.assignment) {
             return;
         }
-        let own_root = Cause { key, root: item.offset, depth: 0 };
-        let cause = self.gate.causes.get(&item.offset).copied().unwrap_or(own_root);
-        if cause.depth == CHAIN_MAX {
-            return;
-        }
+        let own = self.gate.causes.get(&item.offset).copied();
+        let own = own.unwrap_or(Cause { key, lineage: Lineage::of_root(item.offset) });
+        let Some(lineage) = own.lineage.of_effects() else { return };
         for offset in appended.iter().cloned().flatten() {
             if offset >= self.gate.lined_to || self.is_queued(offset, key) {
-                self.gate.insert(offset, Cause { depth: cause.depth + 1, ..cause });
+                self.gate.insert(offset, Cause { lineage, ..own });
             }
         }
     }
@@ -147,8 +169,11 @@ impl Schedule {
     fn open_gate(&mut self, key: u64) {
         let Some(mut waiting) = self.gate.waiting.remove(&key) else { return };
         let first_event = self.queues.get(&QueueId::shared(key)).and_then(|queue| queue.first_event);
-        let first_root = first_event.into_iter().chain(self.gate.first_inherited_root(key)).min();
-        while waiting.front().is_some_and(|(_, barrier)| first_root.is_none_or(|root| *barrier <= root))
+        let first_root =
+            first_event.into_iter().chain(self.gate.first_inherited_root(key)).min().map(Lineage::of_root);
+        while waiting
+            .front()
+            .is_some_and(|(_, barrier)| !first_root.is_some_and(|root| root.is_before(*barrier)))
             && let Some((item, _)) = waiting.pop_front()
         {
             self.join_shared_queue(item);

@@ -2,7 +2,7 @@
 
 use super::NameGuard;
 use super::progress::{self, Description, Progress};
-use super::topics::{changelog_name, find_topic};
+use super::topics::changelog_name;
 use crate::base::types::TopicRole;
 use crate::{ErrorKind, Result, Store, Topic};
 
@@ -55,7 +55,7 @@ pub fn reset(store: &Store, name: &str) -> Result<()> {
     // with the application's progress.
     let changelogs = description.names().map(|state| changelog_name(name, state));
     for topic in changelogs.chain(description.leftovers.clone()).chain([progress::topic_name(name)]) {
-        if find_topic(store, &topic)?.is_some() {
+        if store.find_topic(&topic)?.is_some() {
             store.delete_topic(&topic)?;
         }
     }

@@ -3,21 +3,13 @@
 use std::ops::Range;
 
 use crate::base::types::TopicRole;
-use crate::{ErrorKind, Offset, Result, Store, Topic};
+use crate::{Offset, Result, Topic};
 
 /// How many records of each partition are read to learn which keys it has.
 const RECENT_RECORDS: Offset = 100_000;
 
 pub(super) fn changelog_name(app: &str, state: &str) -> String {
     TopicRole::Changelog.name(&format!("{app}-{state}"))
-}
-
-/// Returns a topic, or `None` if it does not exist.
-pub(super) fn find_topic(store: &Store, name: &str) -> Result<Option<Topic>> {
-    match store.topic(name) {
-        Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => Ok(None),
-        found => found.map(Some),
-    }
 }
 
 /// The numbers of this many partitions.

@@ -221,7 +221,8 @@ impl Space<'_> {
     }
 
     fn release(&self, bytes: u64) {
-        self.log.demand.claimed.fetch_sub(bytes, Ordering::SeqCst);
+        let claimed = self.log.demand.claimed.fetch_sub(bytes, Ordering::SeqCst);
+        debug_assert!(claimed >= bytes);
         self.log.env.space.quota.release_claim(bytes);
     }
 

@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::base::error::Result;
+use crate::base::error::{Result, if_found};
 use crate::base::sync::Arc;
 use crate::disk::{File, Open, Storage, remove_if_exists};
 
@@ -73,10 +73,8 @@ impl ReserveFiles {
     }
 
     fn len(&self, part: u64) -> Result<u64> {
-        match self.storage.open(&self.path(part), Open::Read) {
-            Err(error) if error.is_not_found() => Ok(0),
-            file => file?.len(),
-        }
+        let Some(file) = if_found(self.storage.open(&self.path(part), Open::Read))? else { return Ok(0) };
+        file.len()
     }
 
     /// Extends `part` to `bytes`. It is filled with pseudorandom bytes, because some file systems store no blocks for

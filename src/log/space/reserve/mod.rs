@@ -24,7 +24,7 @@ use super::purpose::Purpose;
 use super::quota::Quota;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::failures::{Failures, Work};
-use crate::base::sync::{Arc, AtomicBool, AtomicU64, Mutex, Ordering, Rank};
+use crate::base::sync::{Arc, AtomicBool, AtomicU64, Mutex, OnDrop, Ordering, Rank};
 use crate::disk::Storage;
 use files::PARTS;
 pub(crate) use files::ReserveFiles;
@@ -148,7 +148,8 @@ impl Reserve {
         if usable_parts > 0 && is_disk_full(&written) {
             // While this guard exists, no other thread restores the reserve, which would take the freed space away
             // again.
-            let _user = ReserveUse::of(self);
+            *self.users.lock() += 1;
+            let _user = OnDrop(|| *self.users.lock() -= 1);
             while is_disk_full(&written) && self.give_up_part(usable_parts) {
                 written = write();
             }
@@ -239,22 +240,6 @@ impl Reserve {
         }
         let (_, fill_result) = self.fill(files, INBOX_BYTES.max(self.wanted_bytes() / PARTS));
         fill_result
-    }
-}
-
-/// A guard that counts a write as using the reserve, which keeps it from being restored meanwhile.
-struct ReserveUse<'r>(&'r Reserve);
-
-impl<'r> ReserveUse<'r> {
-    fn of(reserve: &'r Reserve) -> Self {
-        *reserve.users.lock() += 1;
-        ReserveUse(reserve)
-    }
-}
-
-impl Drop for ReserveUse<'_> {
-    fn drop(&mut self) {
-        *self.0.users.lock() -= 1;
     }
 }
 

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Cut, partitions, usable};
+use super::{Cut, usable};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::Arc;
 use crate::client::group::OFFSETS_TOPIC;
@@ -86,7 +86,7 @@ impl Checkpointer<'_> {
         if let Some(topic) = &offsets_topic {
             // The backup copies `__consumer_offsets` last, so all files of this topic are kept open until then, without
             // a limit.
-            for partition in partitions(topic) {
+            for partition in topic.partition_numbers() {
                 let mut file_budget = usize::MAX;
                 let snapshot = snapshot(topic, partition, decided_ends.as_ref(), &mut file_budget);
                 taken.push((key(topic, partition), snapshot));
@@ -102,7 +102,7 @@ impl Checkpointer<'_> {
         topics.retain(|topic| !is_offsets(topic));
         let mut other_partitions: Vec<_> = topics
             .iter()
-            .flat_map(|topic| partitions(topic).map(move |partition| (topic, partition)))
+            .flat_map(|topic| topic.partition_numbers().map(move |partition| (topic, partition)))
             .collect();
         // The partitions that changed in earlier attempts come first, because `false` sorts before `true`.
         other_partitions.sort_by_key(|(topic, partition)| !changing.contains(&key(topic, *partition)));
@@ -139,8 +139,9 @@ impl Checkpointer<'_> {
         // The cut is consistent. Group the snapshots by topic.
         let mut taken: BTreeMap<_, _> = taken.into_iter().collect();
         let with_snapshots = |topic: Arc<TopicInner>| {
-            let snapshots =
-                partitions(&topic).filter_map(|partition| taken.remove(&key(&topic, partition))?.transpose());
+            let snapshots = topic
+                .partition_numbers()
+                .filter_map(|partition| taken.remove(&key(&topic, partition))?.transpose());
             let snapshots = snapshots.collect();
             (topic, snapshots)
         };
@@ -154,7 +155,7 @@ impl Checkpointer<'_> {
     fn readable_logs<'t>(&self, topics: impl Iterator<Item = &'t Arc<TopicInner>>) -> Vec<Arc<Log>> {
         let mut logs = Vec::new();
         for topic in topics {
-            for partition in partitions(topic) {
+            for partition in topic.partition_numbers() {
                 match topic.log(partition) {
                     Ok(log) => logs.push(log),
                     Err(error) => self.store.syncs_of_cuts.note_failure(key(topic, partition), &error),

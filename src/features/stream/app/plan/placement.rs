@@ -14,7 +14,7 @@ use std::any::TypeId;
 
 use super::{PlannedTopic, SubTopology};
 use crate::features::stream::app::progress::{Description, Placement, Spelling, WINDOWS_TOGETHER};
-use crate::features::stream::app::topics::{changelog_name, find_topic, is_used};
+use crate::features::stream::app::topics::{changelog_name, is_used};
 use crate::features::stream::graph::Graph;
 use crate::features::stream::ids::{StateId, StepId, TopicId};
 use crate::features::stream::keys::SourceKey;
@@ -46,7 +46,7 @@ pub(super) fn stored_states(
     for &id in &part.states {
         let name = &topology.states[id.0].name;
         let described = description.and_then(|stored| stored.states.iter().find(|state| state.name == *name));
-        let changelog = find_topic(store, &changelog_name(&topology.name, name))?;
+        let changelog = store.find_topic(&changelog_name(&topology.name, name))?;
         let has_rows = changelog.as_ref().map(is_used).transpose()? == Some(true);
         let is_stored = described.is_some() || (description.is_none() && has_rows);
         if is_stored {
