@@ -316,8 +316,7 @@ mod tests {
     #[test]
     fn pinned_bytes_count_until_dropped_even_if_the_partition_is_gone() {
         let all = AllPins::default();
-        let ((first, a), (second, b)) = (all.add(), all.add());
-        assert_ne!(a, b);
+        let (first, second) = (all.add(), all.add());
         let pin = Pin::new(&first, 100);
         let other = Pin::new(&second, 7);
         drop(first);

@@ -5,6 +5,7 @@
 pub(crate) mod cases;
 pub(crate) mod checked_clock;
 pub(crate) mod config;
+pub(crate) mod debug;
 pub(crate) mod error;
 pub(crate) mod failures;
 pub(crate) mod limits;

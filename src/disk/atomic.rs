@@ -19,19 +19,9 @@ pub(crate) fn replace(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Resul
 /// content.
 pub(crate) fn replace_name(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<()> {
     let tmp = with_suffix(path, ".tmp");
-    let written = (|| {
-        let file = storage.open(&tmp, Open::Truncate)?;
-        file.write_at(bytes, 0)?;
-        file.sync_data()?;
-        drop(file);
-        storage.rename(&tmp, path)
-    })();
-    if let Err(error) = written {
-        // This frees space if the disk is full. If it fails, the next replacement overwrites the file.
-        let _ = storage.remove_file(&tmp);
-        return Err(error);
-    }
-    Ok(())
+    let written = write_new(storage, &tmp, bytes).and_then(|()| storage.rename(&tmp, path));
+    // The removal frees space if the disk is full. If it fails, the next replacement overwrites the file.
+    written.inspect_err(|_| drop(storage.remove_file(&tmp)))
 }
 
 /// Writes and syncs a small file, but not its directory. Until the caller has synced the directory, a crash may leave a

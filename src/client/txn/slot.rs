@@ -551,7 +551,7 @@ impl TxnSlot {
             // Until now, readers have learned of the commit from `outcomes`. They no longer need that entry, because
             // every partition has its marker.
             self.states.env.producers.outcomes.forget_commit(self.identity.id, self.identity.epoch);
-            state.phase = Phase::Complete(LogPosition::new(&state_log, end));
+            state.phase = Phase::Complete(LogPosition::new(state_log, end));
             state.partitions.clear();
             Ok(Awaits::Completion)
         })

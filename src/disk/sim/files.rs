@@ -1,6 +1,5 @@
 //! The implementation of `Storage` and `File` for the simulated disk.
 
-use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,6 +9,7 @@ use super::fault::{FaultKind, FaultOp};
 use super::image::Image;
 use super::inner::{SimInner, lock_for};
 use super::state::{Child, FileOp, fail, parts};
+use crate::base::debug::debug_fields;
 use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::sync::{Arc, AtomicUsize, Mutex, MutexGuard, Ordering};
 use crate::disk::tolerant::RawStorage;
@@ -228,11 +228,7 @@ struct SimFile {
     known_failures: AtomicUsize,
 }
 
-impl fmt::Debug for SimFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimFile").field("path", &self.path).finish_non_exhaustive()
-    }
-}
+debug_fields!(SimFile, self => path: self.path);
 
 impl Drop for SimFile {
     fn drop(&mut self) {

@@ -4,9 +4,8 @@
 //! and one damaged file does not make all records unreadable. If the two copies differ, the one with more changes of
 //! the passphrase counts.
 
-use std::fmt;
-
 use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
+use crate::base::debug::debug_fields;
 use crate::base::error::each;
 use crate::base::failures::Work;
 use crate::base::sync::{Arc, OnceLock};
@@ -215,8 +214,4 @@ impl Keyring for PassphraseKey {
     }
 }
 
-impl fmt::Debug for PassphraseKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PassphraseKey").field("key", &self.key.get()).finish_non_exhaustive()
-    }
-}
+debug_fields!(PassphraseKey, self => key: self.key.get());

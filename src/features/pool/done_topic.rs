@@ -47,15 +47,9 @@ fn append(group: &Group, name: &TopicPartition, list: &str) -> Result<StoredDone
 /// Returns `None` if the list no longer exists or has another checksum. In that case a newer list replaced it before a
 /// crash, or the committed offset was copied from another store.
 pub(super) fn load(group: &Group, stored: StoredDoneList) -> Result<Option<String>> {
-    let record = match group.store().topic(TOPIC).and_then(|topic| topic.partition(0)?.get(stored.offset)) {
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::UnknownTopic { .. } | ErrorKind::OffsetOutOfRange { .. }
-            ) =>
-        {
-            None
-        }
+    let Some(topic) = group.store().find_topic(TOPIC)? else { return Ok(None) };
+    let record = match topic.partition(0)?.get(stored.offset) {
+        Err(error) if matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }) => None,
         record => record?,
     };
     let list = record.as_ref().and_then(|record| record.record().value());

@@ -6,7 +6,8 @@
 //! match. It is written only when the last record is durable, so that no power loss gives its offset to another one.
 
 use crate::base::sync::callback;
-use crate::{IsolationLevel, Offset, Partition, RecordRef, Result};
+use crate::topic::internal::record_sum;
+use crate::{IsolationLevel, Offset, Partition, Result};
 
 /// The version of the format in which rows are stored.
 const FORMAT: u32 = 1;
@@ -86,7 +87,7 @@ fn neighbours(partition: &Partition, last: Offset) -> Result<Vec<String>> {
         // A limit of 1 byte reads as little as possible.
         let records = partition.read(next, 1)?;
         let before = records.iter().take_while(|record| record.offset() < last);
-        descriptions.extend(before.map(|record| format!("{}:{}", record.offset(), checksum(&record))));
+        descriptions.extend(before.map(|record| format!("{}:{}", record.offset(), record_sum(&record))));
         next = records.next_offset().unwrap_or(last);
     }
     Ok(descriptions)
@@ -104,12 +105,7 @@ fn describe(partition: &Partition, position: Offset, last: Offset) -> Result<Opt
     };
     // Each run of an application has another producer, even if it writes the same record at the same time.
     let producer = records.batches().next().map_or(-1, |batch| batch.producer_id());
-    Ok(Some(format!("{position} {last} {} {producer}{}", checksum(&record), owner(&partition))))
-}
-
-fn checksum(record: &RecordRef<'_>) -> u32 {
-    let sum = crc32c::crc32c(&record.timestamp_ms().to_le_bytes());
-    [record.key(), record.value()].into_iter().flatten().fold(sum, crc32c::crc32c_append)
+    Ok(Some(format!("{position} {last} {} {producer}{}", record_sum(&record), owner(&partition))))
 }
 
 /// Returns the end of the first line: the format, the topic's id and the partition. In files of 0.1 the last

@@ -1,7 +1,6 @@
 //! Runs a topology in a test, without a store, threads or a clock.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +16,7 @@ use super::state::{LocalState, SharedState};
 use super::task::Task;
 use super::view::View;
 use crate::base::config::to_ms;
+use crate::base::debug::debug_fields;
 use crate::{ErrorKind, Header, Headers, Result};
 
 /// Runs a topology without threads, files or a clock, record by record.
@@ -47,11 +47,7 @@ pub struct TestDriver {
     now: i64,
 }
 
-impl fmt::Debug for TestDriver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TestDriver").field("now_ms", &self.now).finish_non_exhaustive()
-    }
-}
+debug_fields!(TestDriver, self => now_ms: self.now);
 
 /// A record that the topology has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]

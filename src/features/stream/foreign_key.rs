@@ -12,7 +12,6 @@
 //! with that of the last request ([`RequestHashes`]). At other times the subscription is that of the current row.
 
 use std::collections::HashMap;
-use std::hash::Hasher;
 use std::sync::{Arc, OnceLock};
 
 use siphasher::sip::SipHasher13;
@@ -333,9 +332,7 @@ fn key_tag<K2: Stored>(foreign: Option<&K2>) -> Result<i64, Refusal> {
 
 /// Identifies the value of a left row, or a foreign key.
 fn hash<V: Stored>(value: &V) -> Result<u64, Refusal> {
-    let mut hasher = SipHasher13::new();
-    hasher.write(&bytes_of(value)?);
-    Ok(hasher.finish())
+    Ok(SipHasher13::new().hash(&bytes_of(value)?))
 }
 
 /// Sends the request of the left row `key` to the task of the foreign key. `hash` is that of the left value.

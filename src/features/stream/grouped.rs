@@ -1,6 +1,5 @@
 //! Groups of records, and how they are counted, reduced and aggregated.
 
-use std::fmt;
 use std::sync::Arc;
 
 use super::edge::{Edge, Records};
@@ -10,6 +9,7 @@ use super::ids::TopicId;
 use super::serde::{Data, Stored, copy};
 use super::steps::{Partitioning, Stream, decode};
 use super::table::{Table, TableNode, rows_getter};
+use crate::base::debug::debug_fields;
 
 /// Records grouped by key, for an aggregation over all of them or over windows.
 #[must_use = "a group does nothing until it is aggregated"]
@@ -21,11 +21,7 @@ pub struct GroupedStream<'b, K, V> {
     counts: Arc<Records<K, Option<()>>>,
 }
 
-impl<K, V> fmt::Debug for GroupedStream<'_, K, V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GroupedStream").field("stream", &self.stream).finish_non_exhaustive()
-    }
-}
+debug_fields!(GroupedStream<'_, K, V>, self => stream: self.stream);
 
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Groups the records by their keys, for an aggregation. Records without a key are left out.

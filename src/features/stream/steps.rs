@@ -1,6 +1,5 @@
 //! Streams of records, and the steps that need no state.
 
-use std::fmt;
 use std::sync::Arc;
 
 use super::builder::Builder;
@@ -11,6 +10,7 @@ use super::ids::{StepId, TopicId};
 use super::keys::SourceKey;
 use super::serde::{Data, Stored, store_some};
 use super::task::Task;
+use crate::base::debug::debug_fields;
 use crate::features::handlers::HandlerError;
 
 /// A stream of records with keys and values of these types.
@@ -34,11 +34,7 @@ pub(super) enum Partitioning {
     Rekeyed,
 }
 
-impl<K, V> fmt::Debug for Stream<'_, K, V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Stream").field("step", &self.step).finish_non_exhaustive()
-    }
-}
+debug_fields!(Stream<'_, K, V>, self => step: self.step);
 
 impl Builder {
     /// Reads a topic as a stream of records.
@@ -313,11 +309,7 @@ pub struct Split<'b, K, V> {
     branches: Arc<Edge<OnBranch<K, V>>>,
 }
 
-impl<K, V> fmt::Debug for Split<'_, K, V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Split").field("stream", &self.stream).finish_non_exhaustive()
-    }
-}
+debug_fields!(Split<'_, K, V>, self => stream: self.stream);
 
 impl<'b, K: 'static, V: 'static> Split<'b, K, V> {
     /// Returns the records for which `take` returns `true` and that no earlier branch has taken.

@@ -1,6 +1,5 @@
 //! Grouping the rows of a table.
 
-use std::fmt;
 use std::sync::Arc;
 
 use super::builder::Builder;
@@ -13,6 +12,7 @@ use super::pair::{self, Pair};
 use super::serde::{Data, Stored, bytes_of, copied, store_some};
 use super::table::{Table, TableNode, rows_getter};
 use super::task::Task;
+use crate::base::debug::debug_fields;
 
 /// The rows of a table, grouped by another key: see [`Table::group_by`].
 ///
@@ -26,11 +26,7 @@ pub struct GroupedTable<'b, K, V> {
     fed_by: TopicId,
 }
 
-impl<K, V> fmt::Debug for GroupedTable<'_, K, V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GroupedTable").field("step", &self.step).finish_non_exhaustive()
-    }
-}
+debug_fields!(GroupedTable<'_, K, V>, self => step: self.step);
 
 type Add<V, R> = dyn Fn(&V, Option<R>) -> StepResult<Option<R>> + Send + Sync;
 type Remove<V, R> = dyn Fn(&V, R) -> StepResult<Option<R>> + Send + Sync;

@@ -192,7 +192,8 @@ fn a_stored_state_that_is_ahead_of_its_log_is_cleared() {
     let mut stored = Table::default();
     world.write(0, true);
     world.check(&mut stored);
+    let id = world.log.id();
     world.truncate();
-    assert_eq!(world.written, []);
+    assert!(world.written.is_empty() && world.log.id() > id);
     world.check(&mut world.resumed(&stored));
 }

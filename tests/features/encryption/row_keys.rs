@@ -25,6 +25,11 @@ fn vault(disk: &SimDisk, dir: &str) -> Result<Store> {
     options(disk).keyring(Key::from_bytes([7; 32])).open(dir)
 }
 
+/// Opens the keys in the directory `/vault`.
+fn subject_keys(disk: &SimDisk) -> Result<SubjectKeys> {
+    SubjectKeys::open(&vault(disk, "/vault")?)
+}
+
 fn email(name: &str) -> String {
     format!("{name}{DOMAIN}")
 }
@@ -42,6 +47,14 @@ struct Shop {
 impl Shop {
     fn open(disk: &SimDisk, keys: impl Keyring) -> Result<Shop> {
         Shop::of(options(disk).keyring(keys).open("/data")?)
+    }
+
+    /// Opens a shop with its keys, and appends an event `came` for each of these customers.
+    fn with_customers(disk: &SimDisk, names: &[&str]) -> Result<(Shop, SubjectKeys)> {
+        let keys = subject_keys(disk)?;
+        let shop = Shop::open(disk, keys.clone())?;
+        shop.append("came", names)?;
+        Ok((shop, keys))
     }
 
     fn of(store: Store) -> Result<Shop> {
@@ -98,11 +111,8 @@ fn names(view: &TypedView<String, u32>) -> Result<Vec<String>> {
 #[test]
 fn no_file_shows_the_key_of_a_row_and_all_readers_find_it() -> Result<()> {
     let disk = SimDisk::new(1);
-    let open_keys = || SubjectKeys::open(&vault(&disk, "/vault")?);
     for (visits, calls) in [(1, 4), (2, 4)] {
-        let keys = open_keys()?;
-        let shop = Shop::open(&disk, keys.clone())?;
-        shop.append("came", &["ada", "bob", "cyd"])?;
+        let (shop, keys) = Shop::with_customers(&disk, &["ada", "bob", "cyd"])?;
         shop.append("left", &["bob"])?;
         let view = shop.view("by-email")?;
         assert_eq!(names(&view)?, ["ada", "cyd"]);
@@ -137,9 +147,7 @@ fn a_database_of_an_encrypted_view_must_be_allowed_and_no_error_quotes_a_key() -
 #[test]
 fn forgetting_builds_only_those_views_again_whose_events_have_used_rows_of_other_subjects() -> Result<()> {
     let disk = SimDisk::new(1);
-    let keys = SubjectKeys::open(&vault(&disk, "/vault")?)?;
-    let shop = Shop::open(&disk, keys.clone())?;
-    shop.append("came", &["ada", "bob", "cyd"])?;
+    let (shop, keys) = Shop::with_customers(&disk, &["ada", "bob", "cyd"])?;
     let [by_stream, by_email, total] =
         ["by-stream", "by-email", "total"].map(|name| shop.view(name).unwrap());
     assert_eq!((names(&by_stream)?.len(), names(&by_email)?.len(), total.get("all")?), (3, 3, Some(3)));
@@ -157,7 +165,7 @@ fn forgetting_builds_only_those_views_again_whose_events_have_used_rows_of_other
     keys.forget("bob")?;
     for calls in [1, 0] {
         let disk = disk.kill();
-        let shop = Shop::open(&disk, SubjectKeys::open(&vault(&disk, "/vault")?)?)?;
+        let shop = Shop::open(&disk, subject_keys(&disk)?)?;
         let name = if calls == 1 { "by-email" } else { "by-stream" };
         assert_eq!((names(&shop.view(name)?)?, shop.take_calls()), (vec!["cyd".to_owned()], calls));
     }
@@ -167,7 +175,7 @@ fn forgetting_builds_only_those_views_again_whose_events_have_used_rows_of_other
 #[test]
 fn a_restart_after_a_forget_builds_no_view_twice_and_a_full_disk_keeps_no_forgotten_row() -> Result<()> {
     let (disk, vault_disk) = (SimDisk::new(1), SimDisk::new(2));
-    let open_keys = || SubjectKeys::open(&vault(&vault_disk, "/vault")?);
+    let open_keys = || subject_keys(&vault_disk);
     let keys = open_keys()?;
     let shop = Shop::open(&disk, keys.clone())?;
     shop.append("came", &["ada", "bob"])?;
@@ -188,9 +196,7 @@ fn a_restart_after_a_forget_builds_no_view_twice_and_a_full_disk_keeps_no_forgot
 #[test]
 fn a_read_of_a_mixed_view_ends_although_each_of_its_events_meets_a_forget() -> Result<()> {
     let disk = SimDisk::in_memory();
-    let keys = SubjectKeys::open(&vault(&disk, "/vault")?)?;
-    let shop = Shop::open(&disk, keys.clone())?;
-    shop.append("came", &["ada", "bob", "cyd", "dan"])?;
+    let (shop, keys) = Shop::with_customers(&disk, &["ada", "bob", "cyd", "dan"])?;
     let mut forgotten = 0;
     let view = shop.events.view("total", Query::all(), move |event, rows| {
         rows.put("last", event.stream());
@@ -210,9 +216,7 @@ fn a_read_of_a_mixed_view_ends_although_each_of_its_events_meets_a_forget() -> R
 fn no_thread_reads_the_row_of_a_customer_who_was_forgotten_before_and_none_misses_another() -> Result<()> {
     let customers = cases(12, 60) as u32;
     let disk = SimDisk::in_memory();
-    let keys = SubjectKeys::open(&vault(&disk, "/vault")?)?;
-    let shop = Shop::open(&disk, keys.clone())?;
-    shop.append("came", &["ada"])?;
+    let (shop, keys) = Shop::with_customers(&disk, &["ada"])?;
     let removed = AtomicU32::new(0);
     let read_until_all_are_removed = || -> Result<()> {
         let view = shop.view("by-email")?;
@@ -320,7 +324,7 @@ fn log_in(store: &Store, key: &str, name: &str) -> Result<Vec<String>> {
 fn no_changelog_shows_a_key_that_was_made_from_a_value() -> Result<()> {
     for has_plain_progress in [false, true] {
         let disk = SimDisk::new(1);
-        let store = options(&disk).keyring(SubjectKeys::open(&vault(&disk, "/vault")?)?).open("/data")?;
+        let store = options(&disk).keyring(subject_keys(&disk)?).open("/data")?;
         if has_plain_progress {
             let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
             store.create_topic("app-stream-progress", config)?;
@@ -356,9 +360,12 @@ fn a_row_whose_last_record_has_a_lost_key_does_not_get_its_earlier_value() -> Re
 }
 
 /// Leaves the view `by-email` as 0.1 has stored it. It has a row of `eve`, who has no events any more.
-fn store_plain_rows(disk: &SimDisk, vault: &Store, keys: &SubjectKeys) -> Result<()> {
+fn store_plain_rows() -> Result<(SimDisk, SubjectKeys)> {
     const TOPIC: &str = "shop.view.by-email";
-    let shop = Shop::open(disk, keys.clone())?;
+    let disk = SimDisk::new(1);
+    let vault = vault(&SimDisk::new(2), "/vault")?;
+    let keys = SubjectKeys::open(&vault)?;
+    let shop = Shop::open(&disk, keys.clone())?;
     shop.append("came", &["ada", "bob"])?;
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true).encrypted();
     let view = shop.store.create_topic(TOPIC, config)?.partition(0)?;
@@ -374,15 +381,13 @@ fn store_plain_rows(disk: &SimDisk, vault: &Store, keys: &SubjectKeys) -> Result
     let deletion = Record::to("subject-keys").key(&deletion_key).value("forgotten");
     vault.topic("subject-keys")?.partition(0)?.append([deletion], None, Acks::All)?;
     assert!(!keys.contains(email("dan"))?);
-    shop.store.close()
+    shop.store.close()?;
+    Ok((disk, keys))
 }
 
 #[test]
 fn a_view_of_0_1_loses_a_subject_that_is_forgotten_before_its_first_open() -> Result<()> {
-    let disk = SimDisk::new(1);
-    let vault = vault(&SimDisk::new(2), "/vault")?;
-    let keys = SubjectKeys::open(&vault)?;
-    store_plain_rows(&disk, &vault, &keys)?;
+    let (disk, keys) = store_plain_rows()?;
     keys.forget("ada")?;
     let shop = Shop::open(&disk, keys)?;
     assert_eq!(names(&shop.view("by-email")?)?, ["bob"]);
@@ -391,10 +396,7 @@ fn a_view_of_0_1_loses_a_subject_that_is_forgotten_before_its_first_open() -> Re
 
 #[test]
 fn a_view_of_0_1_keeps_its_rows_and_hides_their_keys_also_if_that_is_interrupted() -> Result<()> {
-    let disk = SimDisk::new(1);
-    let vault = vault(&SimDisk::new(2), "/vault")?;
-    let keys = SubjectKeys::open(&vault)?;
-    store_plain_rows(&disk, &vault, &keys)?;
+    let (disk, keys) = store_plain_rows()?;
     let reader = Shop::of(options(&disk).keyring(keys.clone()).open_read_only("/data")?)?;
     assert_eq!(names(&reader.view("by-email")?)?, ["ada", "bob", "eve"]);
     let check = |disk: &SimDisk| -> Result<Shop> {
@@ -420,10 +422,7 @@ fn a_view_of_0_1_keeps_its_rows_and_hides_their_keys_also_if_that_is_interrupted
 
 #[test]
 fn a_view_of_0_1_goes_on_with_plain_keys_on_a_full_disk_and_says_so() -> Result<()> {
-    let disk = SimDisk::new(1);
-    let vault = vault(&SimDisk::new(2), "/vault")?;
-    let keys = SubjectKeys::open(&vault)?;
-    store_plain_rows(&disk, &vault, &keys)?;
+    let (disk, keys) = store_plain_rows()?;
     let shop = Shop::open(&disk, keys)?;
     disk.set_capacity(Some(0));
     let view = shop.view("by-email")?;
@@ -476,7 +475,7 @@ fn a_vault_of_0_1_loses_its_names_and_no_key_also_if_that_is_interrupted() -> Re
     for point in sample(disk.crash_points(), 2) {
         for disk in point.states(1, 1).chain([point.killed(1)]) {
             let open_again = || {
-                let keys = SubjectKeys::open(&vault(&disk, "/vault").unwrap()).unwrap();
+                let keys = subject_keys(&disk).unwrap();
                 check(&keys);
                 assert_hidden(&disk);
                 assert!(keys.forget(subject(1)).unwrap());

@@ -5,6 +5,8 @@ use std::cell::{Cell, RefCell};
 
 use serde::Serialize;
 
+use crate::base::sync::OnDrop;
+
 /// The JSON of a key of a map.
 type Key = Vec<u8>;
 
@@ -42,14 +44,9 @@ pub(super) fn count_in(serialize: impl FnOnce() -> serde_json::Result<()>) -> se
 
 /// Returns the keys of the entries that `serialize` notes, in their order.
 pub(super) fn keys_in(serialize: impl FnOnce() -> serde_json::Result<()>) -> serde_json::Result<Vec<Key>> {
-    /// The `Serialize` of a program can panic, or encode another value.
-    struct RestoreKeys(Option<Vec<Key>>);
-    impl Drop for RestoreKeys {
-        fn drop(&mut self) {
-            KEYS.set(self.0.take());
-        }
-    }
-    let _restore = RestoreKeys(KEYS.replace(Some(Vec::new())));
+    // The `Serialize` of a program can panic, or encode another value.
+    let mut outer_keys = KEYS.replace(Some(Vec::new()));
+    let _restore = OnDrop(|| KEYS.set(outer_keys.take()));
     serialize()?;
     Ok(KEYS.take().unwrap_or_default())
 }

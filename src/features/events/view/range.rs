@@ -9,6 +9,7 @@ use super::page::{Page, PageLimit};
 use super::replica::Selection;
 use super::{Removals, View};
 use crate::Result;
+use crate::base::debug::debug_fields;
 use crate::base::sync::Arc;
 use crate::features::codec::Prefix;
 use crate::features::state::KeyRange;
@@ -280,8 +281,4 @@ impl<K: 'static, V: 'static> Iterator for RowIter<K, V> {
     }
 }
 
-impl<K, V> fmt::Debug for RowIter<K, V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RowIter").field("rest", &self.range).finish_non_exhaustive()
-    }
-}
+debug_fields!(RowIter<K, V>, self => rest: self.range);
