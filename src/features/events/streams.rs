@@ -85,8 +85,8 @@ impl Events {
     /// than `names_max` names, it sets [`StreamNames::are_too_many`], and may leave some out.
     fn collect_names(&self, names_max: usize) -> Result<()> {
         let log = self.inner.partition.opened()?;
-        let end = log.position(log.high_watermark());
         let version = log.version();
+        let end = log.position(log.high_watermark());
         let last_scan = self.inner.stream_names.lock().end;
         // Continue the last scan, unless the log was opened again since.
         let from = last_scan.offset_in(version).unwrap_or_else(|| log.log_start());

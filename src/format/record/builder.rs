@@ -2,7 +2,6 @@
 
 use super::control::{self, ControlType};
 use super::header::BatchHeader;
-use super::layout::HEADER_COUNT_BYTES;
 use super::record::RawRecord;
 use super::sealed::Sealed;
 use super::small;
@@ -307,9 +306,9 @@ impl BatchBuilder {
     ) -> Result<(), E> {
         // The framing is what surrounds the filled bytes: length fields, the header count, and header names.
         let (framing_bytes, extra_header) = match target {
-            Fill::Value(extra_header) => (len_size(len) + HEADER_COUNT_BYTES, extra_header),
+            Fill::Value(extra_header) => (len_size(len) + at::HEADER_COUNT_BYTES, extra_header),
             Fill::Header(name, extra_header) => (
-                NULL_BYTES + HEADER_COUNT_BYTES + nullable_size(Some(name.as_bytes())) + len_size(len),
+                NULL_BYTES + at::HEADER_COUNT_BYTES + nullable_size(Some(name.as_bytes())) + len_size(len),
                 extra_header,
             ),
         };
