@@ -73,11 +73,11 @@ impl Records {
             self.bytes += part.counted_bytes(wanted.counts_unpacked);
             if part.next() < stored_next || (self.len > 0 && self.bytes >= wanted.max_bytes) {
                 self.next = Some(part.next());
-                end = index + 1;
-                self.parts.truncate(end);
+                self.parts.truncate(index + 1);
                 break;
             }
         }
+        let end = end.min(self.parts.len());
         let (buffer, keys) = decryption.take();
         let source = self.parts[first].source();
         let backing = Backing::new(source, Region::pinned(buffer, &source.pins), Some(keys));
