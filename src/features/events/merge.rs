@@ -14,13 +14,16 @@ use crate::{Offset, Partition, Result};
 
 /// A scan is considered once the searches have returned this many events. Callers that want only a few stay with the
 /// index, which reaches them at once.
-const EVENTS_BEFORE_CHOICE: usize = 64;
+const STEPS_BEFORE_CHOICE: usize = 64;
 
 /// An event from the index takes as long as this many events of a scan.
 const SCANNED_PER_SEARCHED: usize = 5;
 
 /// Beyond this many recent entries, the index estimates their number.
 const COUNT_LIMIT: usize = 256;
+
+/// The searches give way to a scan if their first events hold more memory than this.
+const HELD_BYTES_MAX: usize = 4 << 20;
 
 /// The sources of a query's events.
 #[derive(Debug)]
@@ -82,7 +85,7 @@ impl Inputs {
     #[inline(always)]
     pub(super) fn next_slot(&mut self, end: End) -> Result<Option<&mut Option<RecordedEvent>>> {
         if let Inputs::Merged(merge) = self
-            && let Some(scan) = merge.cheaper_scan()?
+            && let Some(scan) = merge.better_scan(end)?
         {
             *self = scan;
         }
@@ -93,17 +96,17 @@ impl Inputs {
     }
 }
 
-/// The choice between searches and a scan, until it is made.
+/// The choice between searches and a scan.
 #[derive(Debug)]
 pub(super) struct ScanChoice {
     partition: Partition,
     terms: Vec<SearchTerm>,
-    events_left: usize,
+    steps: usize,
 }
 
 impl ScanChoice {
     pub(super) fn new(partition: &Partition, terms: Vec<SearchTerm>) -> ScanChoice {
-        ScanChoice { partition: partition.clone(), terms, events_left: EVENTS_BEFORE_CHOICE }
+        ScanChoice { partition: partition.clone(), terms, steps: 0 }
     }
 }
 
@@ -122,31 +125,52 @@ pub(super) struct Merge {
 }
 
 impl Merge {
-    /// Counts a step. Returns a scan of the remaining positions if the choice is due and so many of them match.
-    fn cheaper_scan(&mut self) -> Result<Option<Inputs>> {
-        if let Some(choice) = &mut self.scan_choice {
-            choice.events_left -= 1;
+    /// Counts a step, and returns a scan of the remaining positions if that is to replace the searches.
+    fn better_scan(&mut self, end: End) -> Result<Option<Inputs>> {
+        let Some(choice) = &mut self.scan_choice else { return Ok(None) };
+        choice.steps += 1;
+        let steps = choice.steps;
+        // A search that fails can be far ahead of the others, whereas a scan returns all events before the error.
+        let is_better = (steps == 1 && !self.begin_within_memory(end))
+            || self.nearest(end).is_err()
+            || (steps == STEPS_BEFORE_CHOICE && self.are_matches_dense()?);
+        match &self.scan_choice {
+            Some(choice) if is_better => Ok(Some(Inputs::scan(&choice.partition, self.remaining.clone()))),
+            _ => Ok(None),
         }
-        let Some(choice) = self.scan_choice.take_if(|choice| choice.events_left == 0) else {
-            return Ok(None);
-        };
+    }
+
+    /// Reads the first event of each input. Returns false if that fails, or if these events hold too much memory: each
+    /// has its own copy of its batch if that is compressed or not mapped.
+    fn begin_within_memory(&mut self, end: End) -> bool {
+        let mut held_bytes = 0;
+        for input in &mut self.inputs {
+            let Ok(slot) = input.peek(end) else { return false };
+            held_bytes += slot.as_ref().map_or(0, |event| event.record.held_bytes());
+            if held_bytes > HELD_BYTES_MAX {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn are_matches_dense(&self) -> Result<bool> {
+        let Some(choice) = &self.scan_choice else { return Ok(false) };
         let log = choice.partition.opened()?;
         let mut matches: usize = 0;
         for term in &choice.terms {
             matches += log.key_index().count(term, self.remaining.clone(), COUNT_LIMIT)?;
         }
         let position_count = (self.remaining.end - self.remaining.start) as usize;
-        if matches <= position_count / SCANNED_PER_SEARCHED {
-            return Ok(None);
-        }
-        Ok(Some(Inputs::scan(&choice.partition, self.remaining.clone())))
+        Ok(matches > position_count / SCANNED_PER_SEARCHED)
     }
 
-    fn next_slot(&mut self, end: End) -> Result<Option<&mut Option<RecordedEvent>>> {
+    /// Returns the index of the input with the next event from `end`, and the position of that event.
+    fn nearest(&mut self, end: End) -> Result<Option<(usize, Offset)>> {
         let order = if end == End::Front { &mut self.front } else { &mut self.back };
         let unordered = || (0..self.inputs.len()).map(|index| Reverse((Offset::MIN, index))).collect();
         let order = order.get_or_insert_with(unordered);
-        let (index, position) = loop {
+        loop {
             let Some(mut nearest) = order.peek_mut() else { return Ok(None) };
             let Reverse((bound, index)) = *nearest;
             let slot = self.inputs[index].peek(end)?;
@@ -155,10 +179,14 @@ impl Merge {
                 Some(position) if end.distance(position) != bound => {
                     *nearest = Reverse((end.distance(position), index));
                 }
-                Some(position) if self.remaining.contains(&position) => break (index, position),
+                Some(position) if self.remaining.contains(&position) => return Ok(Some((index, position))),
                 Some(_) => *slot = None,
             }
-        };
+        }
+    }
+
+    fn next_slot(&mut self, end: End) -> Result<Option<&mut Option<RecordedEvent>>> {
+        let Some((index, position)) = self.nearest(end)? else { return Ok(None) };
         match end {
             End::Front => self.remaining.start = position + 1,
             End::Back => self.remaining.end = position,

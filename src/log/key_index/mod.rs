@@ -45,7 +45,7 @@ use files::{
     write_run,
 };
 use memory::BUILDERS;
-use secret::{new_hasher, stored_hasher};
+use secret::{new_hasher, settings_checksum, stored_hasher};
 use tail::RecentEntries;
 use unread::UnreadRanges;
 
@@ -302,7 +302,7 @@ impl LoadedIndex {
         self.exchanged.lock().clear();
         let storage = log.env.storage.as_ref();
         let log_start = log.log_start();
-        let checksum = by.checksum();
+        let checksum = settings_checksum(log, by)?;
         let mut entries = retried(log, || storage.list(&log.dir))?;
         // An erasure creates the file `ERASURE_MARK` while index files can have entries of erased records. If it
         // exists, a store that writes the index uses none of them.
@@ -328,8 +328,11 @@ impl LoadedIndex {
         for (range, name) in files {
             let covered_to = runs.last().map_or(log_start, |run| run.head.to);
             let follows = range.end > covered_to && (runs.is_empty() || range.start >= covered_to);
-            let opened =
-                if follows { open_usable_run(log, &name, by, hasher.as_ref(), &unread) } else { Ok(None) };
+            let opened = if follows {
+                open_usable_run(log, &name, by, checksum, hasher.as_ref(), &unread)
+            } else {
+                Ok(None)
+            };
             // The range is indexed again after any error, but the file is kept, because the error may be transient.
             let Ok(usable) = opened else { continue };
             if let Some((run, its_hasher)) = usable {
@@ -592,6 +595,7 @@ fn open_usable_run(
     log: &Log,
     name: &str,
     by: &IndexedBy,
+    checksum: u32,
     earlier_hasher: Option<&Hasher>,
     unread: &UnreadRanges,
 ) -> Result<Option<(Run, Hasher)>> {
@@ -600,7 +604,7 @@ fn open_usable_run(
         return Ok(None);
     };
     let has_same_secret = earlier_hasher.is_none_or(|hasher| hasher.secret == run.head.secret);
-    if run.head.settings != by.checksum() || !has_same_secret {
+    if run.head.settings != checksum || !has_same_secret {
         return Ok(None);
     }
     let Some(hasher) = stored_hasher(log, by, run.head.secret)? else { return Ok(None) };

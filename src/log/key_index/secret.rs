@@ -11,6 +11,18 @@ use crate::format::cipher::LogCipher;
 use crate::format::key_runs::Hasher;
 use crate::log::Log;
 
+/// Returns the checksum of the settings that the files of the index must have.
+///
+/// With encrypted headers it covers the lost keys, because their records get no entries for headers. That also makes it
+/// differ from the checksum of version 0.1, which hashes headers in another way.
+pub(super) fn settings_checksum(log: &Log, by: &IndexedBy) -> Result<u32> {
+    if cipher_of_headers(log, by).is_none() {
+        return Ok(by.checksum());
+    }
+    let lost_keys = log.env.keyring.sum_of_lost()?;
+    Ok(crc32c::crc32c_append(by.checksum(), &lost_keys.to_be_bytes()))
+}
+
 /// Returns the hasher for files with this secret, or `None` if the keyring lacks the key that it needs.
 pub(super) fn stored_hasher(log: &Log, by: &IndexedBy, secret: [u8; 16]) -> Result<Option<Hasher>> {
     let hasher = Hasher::new(secret);
@@ -30,9 +42,15 @@ pub(super) fn new_hasher(log: &Log, by: &IndexedBy) -> Result<Hasher> {
     }
     match stored_hasher(log, by, secret)? {
         Some(hasher) => Ok(hasher),
-        // Without a key, the second secret exists only in memory. The next open builds the index again.
-        None => Ok(Hasher::new(secret).with_header_secret(&random_bytes()?)),
+        // Without a key, the second secret exists only in memory. The stored one must name no key, so that the next
+        // open builds the index again even if it has that key.
+        None => Ok(Hasher::new(random_bytes()?).with_header_secret(&random_bytes()?)),
     }
+}
+
+/// Returns false if the index needs a keyring, and there is none or it fails.
+pub(super) fn can_ask_keyring(log: &Log, by: &IndexedBy) -> bool {
+    cipher_of_headers(log, by).is_none() || new_hasher(log, by).is_ok()
 }
 
 /// Returns the cipher of the log, if the index has headers and they are encrypted.

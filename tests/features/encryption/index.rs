@@ -1,12 +1,16 @@
 //! The files of an index do not let anybody test guesses of encrypted headers.
 
 use std::hash::Hasher;
+use std::time::Duration;
 
-use logstead::encryption::Key;
+use logstead::clock::ManualClock;
+use logstead::encryption::{Key, LostKeys};
 use logstead::events::{Event, Events, Expected, Query};
 use logstead::testing::SimDisk;
 use logstead::{Result, Store, TopicConfig};
 use siphasher::sip::SipHasher13;
+
+use crate::common::manual;
 
 const KIND: &str = "Diagnosed";
 const COUNT: usize = 500;
@@ -66,5 +70,39 @@ fn the_index_is_kept_over_restarts_and_built_again_without_its_key() -> Result<(
     }
     open(&disk, &[2, 1])?.reencrypt("e")?;
     assert_eq!(count(&open(&disk, &[2])?)?, COUNT);
+    Ok(())
+}
+
+#[test]
+fn an_index_that_was_built_while_a_key_was_lost_is_not_used_once_that_is_found() -> Result<()> {
+    for (kept, lost) in [(1, 2), (2, 1)] {
+        let disk = filled(TopicConfig::default().encrypted())?;
+        let store = open(&disk, &[2, 1])?;
+        Events::open(&store, "e")?.append("other", Expected::Any, vec![Event::new(KIND, ""); COUNT])?;
+        store.close()?;
+        for file in disk.files().into_iter().filter(|file| format!("{file:?}").contains("/keys-")) {
+            disk.delete_file(file)?;
+        }
+        let keyring = LostKeys::new(Key::from_bytes([kept; 32]), [Key::from_bytes([lost; 32]).id()]);
+        let store = Store::options().disk(&disk).keyring(keyring).open("/s")?;
+        assert_eq!(count(&store)?, COUNT);
+        store.close()?;
+        assert_eq!(count(&open(&disk, &[2, 1])?)?, 2 * COUNT);
+    }
+    Ok(())
+}
+
+#[test]
+fn maintenance_leaves_the_index_alone_without_a_keyring() -> Result<()> {
+    let disk = filled(TopicConfig::default().encrypted())?;
+    let first_file = index_file(&disk);
+    let clock = ManualClock::new(1_700_000_000_000);
+    let store = manual(&clock).disk(&disk).open("/s")?;
+    store.topic("e")?.partition(0)?.try_high_watermark()?;
+    for _ in 0..3 {
+        clock.advance(Duration::from_secs(10));
+        store.maintain()?;
+    }
+    assert_eq!(index_file(&disk), first_file);
     Ok(())
 }

@@ -171,6 +171,35 @@ fn a_long_scan_returns_all_events_before_a_corrupt_one() -> Result<()> {
 }
 
 #[test]
+fn a_query_for_several_kinds_returns_all_events_before_a_corrupt_one() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let (_store, events) = filled(&disk, TopicConfig::default(), 1)?;
+    let query = Query::kinds(["rare", "some"]);
+    events.read(&query, ..)?.next().unwrap()?;
+    // This is the first event of the second kind.
+    let segment = "/s/e-0/00000000000000000000.log";
+    let kind = disk.read_file(segment)?.windows(4).position(|bytes| bytes == b"some").unwrap();
+    disk.rot(segment, kind as u64, 1)?;
+    let mut found = events.read(&query, ..)?;
+    assert_eq!(positions(found.by_ref().take(3))?, [7, 1_007, 2_007]);
+    assert!(found.next().unwrap().unwrap_err().is_corrupt());
+    Ok(())
+}
+
+#[test]
+fn a_query_for_many_streams_holds_no_copy_of_a_batch_for_each() -> Result<()> {
+    let store = Store::options().disk(&SimDisk::new(1)).memory_maps(false).open("/s")?;
+    let events = Events::open(&store, "e")?;
+    fill(&events, 2_000)?;
+    for _ in 0..3 {
+        let mut found = events.read(&Query::stream_prefix("s"), ..)?;
+        assert_eq!(positions(found.by_ref().take(2))?, [0, 1]);
+        assert!(store.stats().topic("e").unwrap().total().pinned_bytes < 1 << 20);
+    }
+    Ok(())
+}
+
+#[test]
 fn a_dropped_scan_does_not_keep_its_store_open() -> Result<()> {
     let disk = SimDisk::new(1);
     filled(&disk, TopicConfig::default(), 3)?;
