@@ -61,7 +61,10 @@ pub fn reads(run: &mut Run) -> Result {
         consumer.seek_to_beginning()?;
         let mut count = 0;
         while count < all.len() {
-            count += consumer.poll(LONG)?.iter().map(|record| black_box(record.value())).count();
+            for record in &consumer.poll(LONG)? {
+                black_box(record.value());
+                count += 1;
+            }
         }
         Ok(())
     };

@@ -110,7 +110,9 @@ fn an_erasure_needs_no_memory_that_grows_with_the_events_or_the_rows() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let peak_with = |batches: usize| {
         let dir = tempfile::tempdir().unwrap();
-        let store = Store::options().maintenance(Maintenance::Manual).open(dir.path()).unwrap();
+        // Rewriting a file of the index takes a buffer, so both sizes must be without such a file.
+        let options = Store::options().maintenance(Maintenance::Manual).index_run_entries(1 << 17);
+        let store = options.open(dir.path()).unwrap();
         let small_segments = TopicConfig::default().segment_bytes(SEGMENT_BYTES);
         let events = Events::open_with(&store, "e", small_segments.clone()).unwrap();
         // The keys are not the names of the streams, so the erasure reads all rows.

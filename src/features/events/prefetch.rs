@@ -16,6 +16,7 @@ pub(super) struct ParsedEvents {
     pub(super) events: Vec<RecordedEvent>,
     /// The position at which the next read begins.
     pub(super) next: Offset,
+    pub(super) buffer_count: usize,
 }
 
 #[derive(Debug, Default)]
@@ -85,7 +86,8 @@ fn read(partition: &Partition, positions: Range<Offset>, max_bytes: usize) -> Re
     let end = positions.end;
     let records = partition.read_within(positions, max_bytes)?;
     let next = records.next_offset().unwrap_or(end);
+    let buffer_count = records.buffer_count();
     let mut events = Vec::with_capacity(records.len());
     events.extend(records.into_shared().filter_map(RecordedEvent::new));
-    Ok(ParsedEvents { events, next })
+    Ok(ParsedEvents { events, next, buffer_count })
 }

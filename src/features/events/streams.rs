@@ -67,23 +67,24 @@ impl Events {
         }
         cached.scanned_by_queries = 0;
         drop(cached);
-        match self.collect_names(NAMES_FOR_QUERIES_MAX) {
+        let is_complete = match self.collect_names(NAMES_FOR_QUERIES_MAX) {
             // The corruption can be outside of the query's positions. If it is not, the scan returns the error.
             Err(error) if error.is_corrupt() => return Ok(None),
             collected => collected?,
-        }
-        let cached = self.inner.stream_names.lock();
+        };
+        let mut cached = self.inner.stream_names.lock();
+        cached.are_too_many = !is_complete;
         let later_names = cached.names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
         let with_prefix = later_names.take_while(|name| name.starts_with(prefix));
-        if cached.are_too_many || with_prefix.clone().nth(names_max).is_some() {
+        if !is_complete || with_prefix.clone().nth(names_max).is_some() {
             return Ok(None);
         }
         Ok(Some(with_prefix.map(|name| name.as_bytes().to_vec()).collect()))
     }
 
-    /// Adds the keys of the records since the last scan to the cached names. No lock is held during the scan. With more
-    /// than `names_max` names, it sets [`StreamNames::are_too_many`], and may leave some out.
-    fn collect_names(&self, names_max: usize) -> Result<()> {
+    /// Adds the keys of the records since the last scan to the cached names. No lock is held during the scan. Returns
+    /// false, and adds nothing, if the new names would make them more than `names_max`.
+    fn collect_names(&self, names_max: usize) -> Result<bool> {
         let log = self.inner.partition.opened()?;
         let version = log.version();
         let end = log.position(log.high_watermark());
@@ -100,15 +101,18 @@ impl Events {
                 }
             }
             if new_names.len() > names_max {
-                self.inner.stream_names.lock().are_too_many = true;
-                return Ok(());
+                return Ok(false);
             }
         }
         let mut cached = self.inner.stream_names.lock();
+        new_names.retain(|name| !cached.names.contains(name));
+        if !new_names.is_empty() && cached.names.len() + new_names.len() > names_max {
+            return Ok(false);
+        }
         cached.names.extend(new_names);
         cached.end = end;
-        cached.are_too_many = cached.names.len() > names_max;
-        Ok(())
+        cached.are_too_many = false;
+        Ok(true)
     }
 }
 

@@ -1,4 +1,4 @@
-//! Decrypts records. Those of many small batches share a buffer, because allocating one for each takes longer than
+//! Decrypts records. Those of several small batches share a buffer, because allocating one for each takes longer than
 //! decrypting them.
 
 use super::{LogCipher, envelope_of};

@@ -9,8 +9,8 @@ use crate::base::types::Offset;
 use crate::disk::Region;
 use crate::format::cipher::{Decryption, LogCipher};
 
-/// Batches share a buffer until it has this size. One record keeps its whole buffer in memory.
-const BUFFER_BYTES: usize = 64 * 1024;
+/// Small batches share a buffer of up to this size. A record that the program keeps holds its whole buffer.
+const SHARED_BYTES_MAX: usize = 1_536;
 
 /// The records that a read decrypts.
 pub(in crate::log) struct Wanted {
@@ -50,7 +50,7 @@ impl Records {
         let mut end = first;
         let mut stored_bytes = 0;
         while let Some(part) = self.parts.get(end)
-            && stored_bytes < BUFFER_BYTES
+            && (end == first || stored_bytes + part.bytes().len() <= SHARED_BYTES_MAX)
         {
             // Of a part that is cut, perhaps only one record is needed.
             if part.next() <= wanted.offsets.end {
@@ -80,7 +80,7 @@ impl Records {
         let end = end.min(self.parts.len());
         let (buffer, keys) = decryption.take();
         let source = self.parts[first].source();
-        let backing = Backing::new(source, Region::pinned(buffer, &source.pins), Some(keys));
+        let backing = Backing::new(source, Region::pinned(buffer, &source.pins), Some(Box::new(keys)));
         for part in self.parts[first..end].iter_mut().filter(|part| !part.header.is_control()) {
             part.backing = Arc::clone(&backing);
         }
