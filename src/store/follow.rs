@@ -34,7 +34,7 @@ impl StoreInner {
         if self.has_same_topics(&mut catalog)? && self.has_same_dirs(&catalog, name) {
             return Ok(());
         }
-        let on_disk = match open::reread(&self.env) {
+        let on_disk = match open::reread(&self.topics) {
             // A checkpoint that is being refreshed cannot be read as a store. Keep the known topics.
             Err(_) if is_unfinished(&self.env) => return Ok(()),
             reread => reread?,

@@ -17,6 +17,7 @@ use super::cursor::{Cursor, CursorItem};
 use crate::base::config::IsolationLevel;
 use crate::base::error::{Error, Result};
 use crate::base::types::Offset;
+use crate::format::record::ControlType;
 use crate::log::{Log, LogVersion, ReadOptions, Records};
 
 /// A state that follows from the records of a log. `E` is the error of its methods.
@@ -125,7 +126,8 @@ impl Replay {
         debug_assert!(cursor.next > self.next);
         let (first_found, record_count) = match &item {
             CursorItem::Records(records) => {
-                (records.batches().next().map_or(self.next, |batch| batch.base_offset()), records.len())
+                let first_found = records.batches().next().map_or(self.next, |batch| batch.base_offset());
+                (first_found, records.len() + marker_count(records))
             }
             CursorItem::Gap(offsets) => (offsets.end, 0),
             CursorItem::Damage(offsets, _) => (offsets.start, 0),
@@ -149,6 +151,12 @@ impl Replay {
         let is_compacted = is_rewritten && self.next < log.compaction.rewritten_to();
         !is_empty && (is_compacted || self.next < log.log_start())
     }
+}
+
+/// Counts the markers of transactions, which have offsets too. An emptied batch of a marker has none of these types.
+fn marker_count(records: &Records) -> usize {
+    let types = records.batches().filter_map(|batch| batch.control_type());
+    types.filter(|kind| matches!(kind, ControlType::Commit | ControlType::Abort)).count()
 }
 
 impl Step {

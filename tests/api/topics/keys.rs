@@ -406,6 +406,17 @@ fn a_key_keeps_its_order_if_it_is_sent_during_growths_and_read_by_another_store(
 }
 
 #[test]
+fn a_reader_follows_the_growth_of_a_topic_that_was_created_after_it_has_opened() {
+    let disk = SimDisk::in_memory();
+    let store = Store::options().disk(&disk).open(DIR).unwrap();
+    let reader = Store::options().disk(&disk).open_read_only(DIR).unwrap();
+    indexed(&store, 1);
+    let beside = reader.topic("t").unwrap();
+    store.update_topic("t", TopicConfig::default().partitions(4)).unwrap();
+    assert_eq!(beside.partitions(), 4);
+}
+
+#[test]
 fn timestamps_order_the_records_of_a_producer_that_keeps_its_partitions_among_the_others() {
     let store = Store::in_memory().unwrap();
     let topic = indexed(&store, 1);

@@ -111,6 +111,21 @@ fn a_cancellation_counts_even_if_compaction_has_removed_it_before_it_was_read() 
 }
 
 #[test]
+fn a_compaction_after_firing_does_not_reload_the_timers() {
+    let world = World::new();
+    let timers = world.store.timers("d").unwrap();
+    for id in 0..100 {
+        set(&timers, id, if id == 0 { world.at(0) } else { i64::MAX });
+    }
+    assert_eq!(timers.fire_due().unwrap(), 1);
+    world.store.compact_now("d.timers").unwrap();
+    let read = || world.store.stats().topic("d.timers").unwrap().partitions[0].figures.read.records;
+    let before = read();
+    assert_eq!(timers.status().unwrap().waiting, 99);
+    assert!(read() - before < 10);
+}
+
+#[test]
 fn a_clock_that_jumps_back_fires_nothing_twice_and_nothing_early() {
     let world = World::new();
     let timers = world.store.timers("d").unwrap();

@@ -81,7 +81,7 @@ impl Checkpointer<'_> {
         // Take the snapshots of `__consumer_offsets` first. In `taken`, `Ok(None)` marks a partition that the writer
         // has changed, so that the attempt fails.
         let is_offsets = |topic: &Arc<TopicInner>| topic.name.as_str() == OFFSETS_TOPIC;
-        let offsets_topic = open::reread(self.env)?.topics.sorted().into_iter().find(is_offsets);
+        let offsets_topic = open::reread(self.topics)?.topics.sorted().into_iter().find(is_offsets);
         let mut taken = Vec::new();
         if let Some(topic) = &offsets_topic {
             // The backup copies `__consumer_offsets` last, so all files of this topic are kept open until then, without
@@ -93,7 +93,7 @@ impl Checkpointer<'_> {
             }
         }
         // List the other topics after the offsets were read, so that every partition with a committed offset is listed.
-        let on_disk = open::reread(self.env)?;
+        let on_disk = open::reread(self.topics)?;
         let mut topics = on_disk.topics.sorted();
         // Try again if `__consumer_offsets` has appeared between the two listings, with the first commit of a group.
         if topics.iter().any(is_offsets) != offsets_topic.is_some() {
