@@ -3,14 +3,13 @@
 use std::hash::Hasher;
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
 use logstead::clock::ManualClock;
 use logstead::encryption::{Key, LostKeys};
 use logstead::events::{Event, Events, Expected, Query};
 use logstead::testing::SimDisk;
 use logstead::{Result, Store, TopicConfig};
 use siphasher::sip::SipHasher13;
-
-use crate::common::manual;
 
 const KIND: &str = "Diagnosed";
 const COUNT: usize = 500;
@@ -97,7 +96,8 @@ fn maintenance_leaves_the_index_alone_without_a_keyring() -> Result<()> {
     let disk = filled(TopicConfig::default().encrypted())?;
     let first_file = index_file(&disk);
     let clock = ManualClock::new(1_700_000_000_000);
-    let store = manual(&clock).disk(&disk).open("/s")?;
+    let store =
+        Store::options().maintenance(Maintenance::Manual).clock(clock.clone()).disk(&disk).open("/s")?;
     store.topic("e")?.partition(0)?.try_high_watermark()?;
     for _ in 0..3 {
         clock.advance(Duration::from_secs(10));
