@@ -178,7 +178,7 @@ impl Stock {
     }
 }
 
-/// What your client for the carrier returns, unless the call has failed.
+/// The carrier's answer to a call that has not failed.
 #[derive(Debug)]
 pub enum Answer {
     /// The carrier will deliver the parcel.

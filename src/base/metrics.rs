@@ -316,7 +316,8 @@ mod tests {
     #[test]
     fn pinned_bytes_count_until_dropped_even_if_the_partition_is_gone() {
         let all = AllPins::default();
-        let (first, second) = (all.add(), all.add());
+        let first = all.add();
+        let second = all.add();
         let pin = Pin::new(&first, 100);
         let other = Pin::new(&second, 7);
         drop(first);

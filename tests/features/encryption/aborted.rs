@@ -1,4 +1,4 @@
-//! What a read does when the log changes in the middle of it.
+//! Tests of reads during which the log changes.
 
 use std::sync::Mutex;
 

@@ -94,7 +94,7 @@ struct Remedy {
     /// its refusal.
     is_left_to_maintenance: bool,
     /// No space is freed until the oldest unfinished job of a pool finishes. So it may exceed the limit, unless a
-    /// commit or maintenance is about to make room for it.
+    /// commit or maintenance is about to free space for it.
     admits_oldest_job: bool,
 }
 
