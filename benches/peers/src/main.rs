@@ -74,9 +74,9 @@ impl<'a> Arguments<'a> {
             match arg {
                 "--quick" => parsed.quick = true,
                 "--rounds" => parsed.rounds = Some(value()?.parse().map_err(|_| USAGE)?),
-                "--only" => parsed.only.extend(value()?.split(',').map(current_name)),
-                "--skip" => parsed.skip.extend(value()?.split(',').map(current_name)),
-                "--once" => parsed.once.push(current_name(value()?)),
+                "--only" => parsed.only.extend(value()?.split(',')),
+                "--skip" => parsed.skip.extend(value()?.split(',')),
+                "--once" => parsed.once.push(value()?),
                 "--ext4-image" => parsed.has_image = true,
                 "--out" => parsed.out = Some(Path::new(value()?)),
                 word => parsed.words.push(word),
@@ -104,8 +104,8 @@ fn run(args: &Arguments<'_>) -> Result<ExitCode, String> {
     match args.words.as_slice() {
         [command @ ("step" | "before"), id, side, dir] => {
             let size = if args.quick { QUICK } else { FULL };
-            let step = Step { side: current_name(side), dir: Path::new(dir), size };
-            let (group, workload) = rounds::find(current_name(id)).ok_or(format!("no workload {id}"))?;
+            let step = Step { side, dir: Path::new(dir), size };
+            let (group, workload) = rounds::find(id).ok_or(format!("no workload {id}"))?;
             std::fs::create_dir_all(dir).unwrap();
             match *command {
                 "step" => (workload.run)(&step),
@@ -133,7 +133,7 @@ fn measure(args: &Arguments<'_>, sides: &[&str]) -> Result<ExitCode, String> {
         quick: args.quick,
         only: &args.only,
         skip: &args.skip,
-        sides: &Vec::from_iter(sides.iter().copied().map(current_name)),
+        sides,
         once: &args.once,
         has_image: args.has_image,
         home: &std::env::var_os("LOGSTEAD_BENCH_DIR").map_or_else(std::env::temp_dir, PathBuf::from),
@@ -156,17 +156,4 @@ fn measure(args: &Arguments<'_>, sides: &[&str]) -> Result<ExitCode, String> {
 
 fn repository() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
-}
-
-/// Translates the earlier name of a workload or a side.
-fn current_name(name: &str) -> &str {
-    const WORKLOADS: [&str; 9] =
-        ["append-100", "append-1024", "append-single", "durable", "scan", "get", "open", "tail", "bytes"];
-    match name.as_bytes() {
-        [b'W', number @ b'1'..=b'9', ..] => WORKLOADS[usize::from(number - b'1')],
-        b"raw" => "plain file",
-        b"sqlite" => "SQLite",
-        b"lmdb" => "LMDB",
-        _ => name,
-    }
 }
