@@ -163,6 +163,57 @@ fn a_lost_marker_neither_commits_nor_aborts_a_transaction() {
     }
 }
 
+/// Flips a bit in the batch with this number, in the first segment.
+fn damage_batch(disk: &SimDisk, number: usize) {
+    let log = files(disk, ".log").remove(0);
+    let position = batches(&disk.read_file(&log).unwrap())[number];
+    disk.rot(&log, position as u64 + 30, 1).unwrap();
+}
+
+#[test]
+fn a_reader_beside_the_writer_does_not_wait_for_a_marker_that_is_damaged() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    for topic in ["t", "other"] {
+        store.create_topic(topic, TopicConfig::keep_all()).unwrap();
+    }
+    let producer = store.producer().unwrap();
+    // The later transactions replace the decision of the first one.
+    for topic in ["t"].into_iter().chain(["other"; 10]) {
+        let txn = producer.begin().unwrap();
+        txn.send(Record::to(topic).value("in a transaction")).unwrap();
+        txn.commit().unwrap();
+        store.sync().unwrap();
+    }
+    committed(&store).append([Record::to("t").value("later")], None, Acks::All).unwrap();
+    damage_batch(&disk, 1);
+
+    let partition = committed(&open_as(&disk, true));
+    assert_eq!(scan(&partition), (vec![(2, "later".to_owned())], vec![0, 1]));
+    assert!(partition.get(0).unwrap_err().is_corrupt());
+}
+
+#[test]
+fn a_reader_beside_the_writer_waits_for_a_transaction_that_goes_on_after_damage() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    let txn = store.producer().unwrap().begin().unwrap();
+    send(&txn, "k", "first");
+    committed(&store).append([Record::to("t").value("damaged")], None, Acks::All).unwrap();
+    damage_batch(&disk, 1);
+    let partition = committed(&open_as(&disk, true));
+    assert_eq!(scan(&partition).0, []);
+
+    send(&txn, "k", "second");
+    assert_eq!(scan(&partition), (vec![], vec![]));
+    assert!(partition.get(2).unwrap().is_none());
+
+    txn.commit().unwrap();
+    store.sync().unwrap();
+    assert_eq!(scan(&partition), (vec![(0, "first".to_owned()), (2, "second".to_owned())], vec![1]));
+}
+
 #[test]
 fn a_search_by_key_returns_the_errors_of_records_that_it_could_not_index() {
     let disk = SimDisk::new(1);
