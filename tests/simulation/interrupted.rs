@@ -60,7 +60,7 @@ fn a_commit_beside_the_recovery_of_the_offsets_says_to_try_again() -> Result<()>
 }
 
 #[test]
-fn a_growth_beside_a_damaged_partition_fails_if_the_store_has_named_producers() -> Result<()> {
+fn a_growth_beside_a_damaged_partition_fails_until_it_is_repaired() -> Result<()> {
     for config in [ProducerConfig::default(), ProducerConfig::default().producer_name("import")] {
         let is_named = config != ProducerConfig::default();
         let disk = SimDisk::new(1);
@@ -76,10 +76,6 @@ fn a_growth_beside_a_damaged_partition_fails_if_the_store_has_named_producers() 
             disk.delete_file(file)?;
         }
         let store = open(&disk)?;
-        if !is_named {
-            grow(&store)?;
-            continue;
-        }
         assert!(matches!(grow(&store).unwrap_err().kind(), ErrorKind::Damaged { .. }));
         assert_eq!(store.topic("t")?.partitions(), 1);
         drop(store);
@@ -89,6 +85,9 @@ fn a_growth_beside_a_damaged_partition_fails_if_the_store_has_named_producers() 
         }
         let store = open(&disk)?;
         grow(&store)?;
+        if !is_named {
+            continue;
+        }
         // The producer keeps the partition in which it looks for its last record.
         let producer = store.producer_with(config)?;
         for key in 0..20 {
