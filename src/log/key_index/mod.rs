@@ -607,7 +607,11 @@ fn open_usable_run(
     if run.head.settings != checksum || !has_same_secret {
         return Ok(None);
     }
-    let Some(hasher) = stored_hasher(log, by, run.head.secret)? else { return Ok(None) };
+    let hasher = match earlier_hasher {
+        Some(hasher) => Some(hasher.clone()),
+        None => stored_hasher(log, by, run.head.secret)?,
+    };
+    let Some(hasher) = hasher else { return Ok(None) };
     let Some(run) = trusted_part(log, run)? else { return Ok(None) };
     Ok(if unread.take_over(log, &run) { Some((run, hasher)) } else { None })
 }

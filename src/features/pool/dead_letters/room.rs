@@ -17,7 +17,7 @@ impl BufferRoom {
     pub(super) fn take(&mut self, store: &Store, topic: &Topic, partition: i32, bytes: usize) -> Result<()> {
         let Some(safe_bytes) = safe_bytes(topic) else { return Ok(()) };
         let bytes = bytes as u64 + RECORD_OVERHEAD;
-        let room = self.0.entry((topic.name().to_owned(), partition)).or_insert_with(|| {
+        let budget = self.0.entry((topic.name().to_owned(), partition)).or_insert_with(|| {
             // The other half is for the records that the program sends meanwhile.
             let share = safe_bytes / 2;
             match unread_bytes(store, topic, partition)? {
@@ -26,13 +26,13 @@ impl BufferRoom {
                 unread => Ok(share.saturating_sub(unread)),
             }
         });
-        let free_bytes = room.clone()?;
+        let free_bytes = budget.clone()?;
         if bytes > free_bytes {
             let error = no_room(topic, partition);
-            *room = Err(error.clone());
+            *budget = Err(error.clone());
             return Err(error);
         }
-        *room = Ok(free_bytes - bytes);
+        *budget = Ok(free_bytes - bytes);
         Ok(())
     }
 }

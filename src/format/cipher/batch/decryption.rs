@@ -36,8 +36,10 @@ impl Decryption<'_> {
         self.buffer.len()
     }
 
-    pub(crate) fn reserve(&mut self, bytes: usize) {
+    /// Makes space for this many batches, which have this size together.
+    pub(crate) fn reserve(&mut self, batches: usize, bytes: usize) {
         self.buffer.reserve(bytes);
+        self.keys.ids.reserve(batches);
     }
 
     /// Takes the buffer, and the keys of its records.

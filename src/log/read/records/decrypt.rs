@@ -58,7 +58,7 @@ impl Records {
             }
             end += 1;
         }
-        decryption.reserve(stored_bytes);
+        decryption.reserve(end - first, stored_bytes);
         for index in first..end {
             let part = &mut self.parts[index];
             let stored_next = part.next();
