@@ -119,6 +119,18 @@ fn a_loop_borrows_the_headers_of_an_owned_record() -> logstead::Result<()> {
     Ok(())
 }
 
+/// The compiler checks this.
+#[test]
+fn handles_can_be_shared_and_readers_can_move_to_another_thread() {
+    use logstead::events::{Events, Subscription, TypedView};
+
+    fn shared<T: Clone + Send + Sync>() {}
+    fn movable<T: Send>() {}
+    shared::<(Store, logstead::Topic, logstead::Partition, logstead::Producer, logstead::Group)>();
+    shared::<(logstead::timers::Timers, Events, TypedView<String, u32>)>();
+    movable::<(logstead::Consumer, logstead::Transaction, Subscription, logstead::Records)>();
+}
+
 #[test]
 fn the_default_cleanup_policy_is_that_of_a_default_topic() {
     assert_eq!(CleanupPolicy::default(), CleanupPolicy::DELETE);
