@@ -176,6 +176,7 @@ fn no_transaction_commits_past_the_input_of_one_that_never_got_the_consumer() {
     let next = process(&producer, &mut consumer);
     let error = next.commit_offsets(&consumer).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::TransactionAborted { .. }), "{error}");
+    assert!(error.to_string().ends_with("input; drop the records that you hold, and poll again"), "{error}");
     next.commit().unwrap_err();
     finish(&store, &producer, &mut consumer);
 }
