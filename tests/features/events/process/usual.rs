@@ -226,18 +226,20 @@ fn a_pool_gets_each_rare_event_of_a_backlog_once_unless_it_is_erased_meanwhile()
 }
 
 #[test]
-fn old_deadlines_are_deleted_once_they_are_handled() {
+fn retention_with_a_hold_deletes_only_the_deadlines_that_are_handled() {
     let shop = Shop::new();
     let first_kept = || {
-        shop.clock.advance(30 * TIME_TO_PAY);
+        shop.clock.advance(TIME_TO_PAY);
         shop.store.maintain().unwrap();
         shop.store.topic(DEADLINES).unwrap().partition(0).unwrap().try_log_start_offset().unwrap()
     };
     shop.place("a");
     settle(shop.manager());
+    let limited = TopicConfig::default().retention(MINUTE).hold_for([NAME]).hold_max_bytes(1 << 30);
+    shop.store.update_topic(DEADLINES, limited).unwrap();
     shop.clock.advance(TIME_TO_PAY);
     shop.fire_deadlines();
-    assert_eq!([first_kept(), first_kept()], [0, 0]);
+    assert_eq!(first_kept(), 0);
 
     settle(shop.manager());
     assert_eq!(shop.kinds("a"), EXPIRED);
