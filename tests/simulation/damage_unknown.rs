@@ -1,6 +1,7 @@
 //! What is missing or cannot be read is never taken for "there is none". It is built again, or it is an error.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use logstead::clock::ManualClock;
 use logstead::events::{Event, Events, Query};
@@ -163,15 +164,19 @@ fn a_lost_marker_neither_commits_nor_aborts_a_transaction() {
     }
 }
 
-/// Flips a bit in the batch with this number, in the first segment.
-fn damage_batch(disk: &SimDisk, number: usize) {
+/// The positions of two fields in the header of a batch. The checksum does not cover the first.
+const LOW_BYTE_OF_OFFSET: u64 = 7;
+const TIMESTAMP: u64 = 30;
+
+/// Flips a bit in this byte of the batch with this number, in the first segment.
+fn damage_batch(disk: &SimDisk, number: usize, byte: u64) {
     let log = files(disk, ".log").remove(0);
     let position = batches(&disk.read_file(&log).unwrap())[number];
-    disk.rot(&log, position as u64 + 30, 1).unwrap();
+    disk.rot(&log, position as u64 + byte, 4).unwrap();
 }
 
 #[test]
-fn a_reader_beside_the_writer_does_not_wait_for_a_marker_that_is_damaged() {
+fn a_reader_beside_the_writer_gets_an_error_instead_of_waiting_for_a_damaged_marker() {
     let disk = SimDisk::new(1);
     let store = open(&disk);
     for topic in ["t", "other"] {
@@ -186,11 +191,24 @@ fn a_reader_beside_the_writer_does_not_wait_for_a_marker_that_is_damaged() {
         store.sync().unwrap();
     }
     committed(&store).append([Record::to("t").value("later")], None, Acks::All).unwrap();
-    damage_batch(&disk, 1);
+    damage_batch(&disk, 1, TIMESTAMP);
 
-    let partition = committed(&open_as(&disk, true));
-    assert_eq!(scan(&partition), (vec![(2, "later".to_owned())], vec![0, 1]));
-    assert!(partition.get(0).unwrap_err().is_corrupt());
+    let reader = open_as(&disk, true);
+    let partition = committed(&reader);
+    let mut consumer = reader.group("g").consumer().unwrap();
+    consumer.assign_all(["t"]).unwrap();
+    let reads = [
+        consumer.poll(Duration::ZERO).map(drop),
+        partition.read(0, 1 << 20).map(drop),
+        partition.scan(0).next().unwrap().map(drop),
+        partition.range(..).map(drop),
+        partition.get(0).map(drop),
+    ];
+    for read in reads {
+        assert!(read.unwrap_err().to_string().contains("transaction that begins at offset 0"));
+    }
+    let all = scan(&partition.isolation_level(IsolationLevel::ReadUncommitted));
+    assert_eq!((all.0.len(), all.1), (2, vec![1]));
 }
 
 #[test]
@@ -201,9 +219,9 @@ fn a_reader_beside_the_writer_waits_for_a_transaction_that_goes_on_after_damage(
     let txn = store.producer().unwrap().begin().unwrap();
     send(&txn, "k", "first");
     committed(&store).append([Record::to("t").value("damaged")], None, Acks::All).unwrap();
-    damage_batch(&disk, 1);
+    damage_batch(&disk, 1, TIMESTAMP);
     let partition = committed(&open_as(&disk, true));
-    assert_eq!(scan(&partition).0, []);
+    assert!(partition.last_stable_offset().unwrap_err().is_corrupt());
 
     send(&txn, "k", "second");
     assert_eq!(scan(&partition), (vec![], vec![]));
@@ -212,6 +230,23 @@ fn a_reader_beside_the_writer_waits_for_a_transaction_that_goes_on_after_damage(
     txn.commit().unwrap();
     store.sync().unwrap();
     assert_eq!(scan(&partition), (vec![(0, "first".to_owned()), (2, "second".to_owned())], vec![1]));
+}
+
+#[test]
+fn a_wrong_offset_in_the_last_batch_does_not_take_a_reader_past_the_committed_end() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    let append =
+        |value: &str| committed(&store).append([Record::to("t").value(value)], None, Acks::All).unwrap();
+    append("first");
+    append("damaged");
+    damage_batch(&disk, 1, LOW_BYTE_OF_OFFSET);
+    let partition = committed(&open_as(&disk, true));
+    assert_eq!(scan(&partition), (vec![(0, "first".to_owned())], vec![1]));
+
+    append("later");
+    assert_eq!(scan(&partition), (vec![(0, "first".to_owned()), (2, "later".to_owned())], vec![1]));
 }
 
 #[test]
