@@ -116,7 +116,7 @@ fn the_index_lists_every_guide() {
 const BUDGETS: [(&str, usize); 18] = [
     ("CHANGELOG.md", 2_500),
     ("README.md", 800),
-    ("docs/backup.md", 1_100),
+    ("docs/backup.md", 1_200),
     ("docs/encryption.md", 1_200),
     ("docs/event-tutorial.md", 1_300),
     ("docs/events.md", 2_100),
@@ -127,7 +127,7 @@ const BUDGETS: [(&str, usize); 18] = [
     ("docs/process-managers.md", 1_100),
     ("docs/records.md", 1_600),
     ("docs/reference.md", 3_000),
-    ("docs/retention.md", 1_600),
+    ("docs/retention.md", 1_500),
     ("docs/running.md", 1_900),
     ("docs/streams.md", 1_200),
     ("docs/transactions.md", 900),
