@@ -84,6 +84,8 @@ struct RecordRange {
     refreshed_at: Option<Duration>,
     level: IsolationLevel,
     remaining: Range<Offset>,
+    /// The error that stands for the offsets after `remaining`, if they may never become readable.
+    stall: Option<Error>,
     /// The caller has named no start and has taken nothing from the front, so a deletion only moves the start.
     is_start_open: bool,
     front: End,
@@ -146,12 +148,14 @@ impl RecordRange {
     fn new(partition: &Partition, offsets: Range<Offset>, is_start_open: bool) -> Result<RecordRange> {
         let level = partition.isolation_level;
         let log = partition.log()?;
-        let end = log.read_end(level)?.min(offsets.end);
+        let read_end = log.read_end(level)?;
+        let end = read_end.min(offsets.end);
         let log_start = log.log_start();
         let start = if is_start_open { log_start } else { offsets.start };
         if start < log_start && start < end {
             return Err(log.out_of_range(start, log_start..log.high_watermark()));
         }
+        let stall = if end < offsets.end { log.check_not_stalled_at(read_end, level).err() } else { None };
         let env = &partition.topic().inner.env;
         Ok(RecordRange {
             partition: partition.clone(),
@@ -159,6 +163,7 @@ impl RecordRange {
             refreshed_at: env.is_read_only().then(|| env.clock.monotonic()),
             level,
             remaining: start..end,
+            stall,
             is_start_open,
             front: End::new(),
             back: End::new(),
@@ -401,7 +406,7 @@ impl Iterator for RecordRange {
             return self.front.records.pop_front().map(Ok);
         }
         let next = self.take_front();
-        self.item_of(next)
+        self.item_of(next).or_else(|| self.stall.take().map(Err))
     }
 
     fn last(mut self) -> Option<Self::Item> {
@@ -411,6 +416,9 @@ impl Iterator for RecordRange {
 
 impl DoubleEndedIterator for RecordRange {
     fn next_back(&mut self) -> Option<Self::Item> {
+        if let Some(error) = self.stall.take() {
+            return Some(Err(error));
+        }
         let next = self.take_back();
         self.item_of(next)
     }

@@ -7,7 +7,7 @@ use logstead::clock::ManualClock;
 use logstead::events::{Event, Events, Query};
 use logstead::testing::SimDisk;
 use logstead::{
-    Acks, CleanupPolicy, ErrorKind, IsolationLevel, Partition, ProducerConfig, Record, Result, Store,
+    Acks, CleanupPolicy, Error, ErrorKind, IsolationLevel, Partition, ProducerConfig, Record, Result, Store,
     TopicConfig, Transaction,
 };
 
@@ -175,6 +175,10 @@ fn damage_batch(disk: &SimDisk, number: usize, byte: u64) {
     disk.rot(&log, position as u64 + byte, 4).unwrap();
 }
 
+fn append(store: &Store, value: &str, acks: Acks) {
+    committed(store).append([Record::to("t").value(value)], None, acks).unwrap();
+}
+
 #[test]
 fn a_reader_beside_the_writer_gets_an_error_instead_of_waiting_for_a_damaged_marker() {
     let disk = SimDisk::new(1);
@@ -182,6 +186,7 @@ fn a_reader_beside_the_writer_gets_an_error_instead_of_waiting_for_a_damaged_mar
     for topic in ["t", "other"] {
         store.create_topic(topic, TopicConfig::keep_all()).unwrap();
     }
+    append(&store, "earlier", Acks::All);
     let producer = store.producer().unwrap();
     // The later transactions replace the decision of the first one.
     for topic in ["t"].into_iter().chain(["other"; 10]) {
@@ -190,25 +195,32 @@ fn a_reader_beside_the_writer_gets_an_error_instead_of_waiting_for_a_damaged_mar
         txn.commit().unwrap();
         store.sync().unwrap();
     }
-    committed(&store).append([Record::to("t").value("later")], None, Acks::All).unwrap();
-    damage_batch(&disk, 1, TIMESTAMP);
+    append(&store, "later", Acks::All);
+    damage_batch(&disk, 2, TIMESTAMP);
 
     let reader = open_as(&disk, true);
     let partition = committed(&reader);
-    let mut consumer = reader.group("g").consumer().unwrap();
-    consumer.assign_all(["t"]).unwrap();
-    let reads = [
-        consumer.poll(Duration::ZERO).map(drop),
-        partition.read(0, 1 << 20).map(drop),
-        partition.scan(0).next().unwrap().map(drop),
-        partition.range(..).map(drop),
-        partition.get(0).map(drop),
-    ];
-    for read in reads {
-        assert!(read.unwrap_err().to_string().contains("transaction that begins at offset 0"));
+    let is_stall = |error: &Error| error.to_string().contains("transaction that begins at offset 1");
+    let assert_stalls = |items: Vec<Result<usize>>| {
+        assert!(matches!(&items[..], [Ok(1), Err(error)] if is_stall(error)), "{items:?}");
+    };
+    for topics in [&["t"][..], &["t", "other"]] {
+        let mut consumer = reader.group("g").consumer().unwrap();
+        consumer.assign_all(topics.iter().copied()).unwrap();
+        consumer.seek_to_end().unwrap();
+        consumer.seek("t", 0, 0).unwrap();
+        assert_stalls(Vec::from_iter((0..2).map(|_| Ok(consumer.poll(Duration::ZERO)?.len()))));
     }
-    let all = scan(&partition.isolation_level(IsolationLevel::ReadUncommitted));
-    assert_eq!((all.0.len(), all.1), (2, vec![1]));
+    assert_stalls(Vec::from_iter([0, 1].map(|from| Ok(partition.read(from, 1 << 20)?.len()))));
+    assert_stalls(partition.scan(0).map(|records| Ok(records?.len())).collect());
+    assert_stalls(partition.range(..).unwrap().map(|record| record.map(|_| 1)).collect());
+    assert_stalls(Vec::from_iter([0, 1].map(|offset| Ok(partition.get(offset)?.iter().count()))));
+    assert!(is_stall(&partition.range(..).unwrap().next_back().unwrap().unwrap_err()));
+    assert_eq!(partition.range(..1).unwrap().map(Result::unwrap).count(), 1);
+    assert_eq!(partition.last_stable_offset().unwrap(), 1);
+
+    let (all, unreadable) = scan(&partition.isolation_level(IsolationLevel::ReadUncommitted));
+    assert_eq!((all.len(), unreadable), (3, vec![2]));
 }
 
 #[test]
@@ -218,10 +230,10 @@ fn a_reader_beside_the_writer_waits_for_a_transaction_that_goes_on_after_damage(
     store.create_topic("t", TopicConfig::keep_all()).unwrap();
     let txn = store.producer().unwrap().begin().unwrap();
     send(&txn, "k", "first");
-    committed(&store).append([Record::to("t").value("damaged")], None, Acks::All).unwrap();
+    append(&store, "damaged", Acks::All);
     damage_batch(&disk, 1, TIMESTAMP);
     let partition = committed(&open_as(&disk, true));
-    assert!(partition.last_stable_offset().unwrap_err().is_corrupt());
+    assert_eq!(partition.last_stable_offset().unwrap(), 0);
 
     send(&txn, "k", "second");
     assert_eq!(scan(&partition), (vec![], vec![]));
@@ -233,20 +245,24 @@ fn a_reader_beside_the_writer_waits_for_a_transaction_that_goes_on_after_damage(
 }
 
 #[test]
-fn a_wrong_offset_in_the_last_batch_does_not_take_a_reader_past_the_committed_end() {
-    let disk = SimDisk::new(1);
-    let store = open(&disk);
-    store.create_topic("t", TopicConfig::keep_all()).unwrap();
-    let append =
-        |value: &str| committed(&store).append([Record::to("t").value(value)], None, Acks::All).unwrap();
-    append("first");
-    append("damaged");
-    damage_batch(&disk, 1, LOW_BYTE_OF_OFFSET);
-    let partition = committed(&open_as(&disk, true));
-    assert_eq!(scan(&partition), (vec![(0, "first".to_owned())], vec![1]));
+fn damage_in_the_last_committed_batch_does_not_take_a_reader_past_the_committed_end() {
+    for (byte, has_unsynced) in [(LOW_BYTE_OF_OFFSET, false), (TIMESTAMP, true)] {
+        let disk = SimDisk::new(1);
+        let store = open(&disk);
+        store.create_topic("t", TopicConfig::keep_all()).unwrap();
+        append(&store, "first", Acks::All);
+        append(&store, "damaged", Acks::All);
+        if has_unsynced {
+            append(&store, "later", Acks::Leader);
+        }
+        damage_batch(&disk, 1, byte);
+        let partition = committed(&open_as(&disk, true));
+        assert_eq!(scan(&partition), (vec![(0, "first".to_owned())], vec![1]));
 
-    append("later");
-    assert_eq!(scan(&partition), (vec![(0, "first".to_owned()), (2, "later".to_owned())], vec![1]));
+        append(&store, "later", Acks::All);
+        let (values, unreadable) = scan(&partition);
+        assert_eq!((&values[1], unreadable), (&(2, "later".to_owned()), vec![1]));
+    }
 }
 
 #[test]

@@ -74,6 +74,7 @@ impl Visible {
         offsets: Range<Offset>,
     ) -> Result<bool> {
         if open.includes(producer_id, offsets.start) {
+            log.check_not_stalled()?;
             return Ok(self == Visible::NotAborted);
         }
         let ends = retried(log, || log.transaction_ends(offsets.clone()))?;
