@@ -74,8 +74,11 @@ impl Visible {
         offsets: Range<Offset>,
     ) -> Result<bool> {
         if open.includes(producer_id, offsets.start) {
+            if self == Visible::NotAborted {
+                return Ok(true);
+            }
             log.check_not_stalled()?;
-            return Ok(self == Visible::NotAborted);
+            return Ok(false);
         }
         let ends = retried(log, || log.transaction_ends(offsets.clone()))?;
         // The outcome of a deleted record may be gone with its segment.
