@@ -107,6 +107,33 @@ fn times_choose_and_describe_records_in_any_order() {
 }
 
 #[test]
+fn a_damaged_marker_is_an_error_and_no_open_transaction() {
+    let shell = Shell::new();
+    let store = Store::open(shell.store()).unwrap();
+    for topic in ["t", "other"] {
+        store.create_topic(topic, TopicConfig::keep_all()).unwrap();
+    }
+    let producer = store.producer().unwrap();
+    // The later transactions replace the decision of the first one.
+    for topic in ["t"].into_iter().chain(["other"; 10]) {
+        let txn = producer.begin().unwrap();
+        txn.send(Record::to(topic).value("paid")).unwrap();
+        txn.commit().unwrap();
+        store.sync().unwrap();
+    }
+    let log = shell.store().join("t-0/00000000000000000000.log");
+    let mut bytes = std::fs::read(&log).unwrap();
+    // Zeros may follow the marker, which is the last batch.
+    *bytes.iter_mut().rfind(|byte| **byte != 0).unwrap() ^= 4;
+    std::fs::write(log, bytes).unwrap();
+    for line in ["read t", "read t --last 5"] {
+        let error = shell.bad(1, &words(line));
+        assert_has(&error, &["the transaction that begins at offset 0"]);
+        assert_eq!(error.lines().count(), 1, "{error}");
+    }
+}
+
+#[test]
 fn records_that_are_not_committed_are_printed_only_with_a_mark() {
     let shell = Shell::new();
     let store = Store::open(shell.store()).unwrap();

@@ -179,14 +179,9 @@ fn append(store: &Store, value: &str, acks: Acks) {
     committed(store).append([Record::to("t").value(value)], None, acks).unwrap();
 }
 
-#[test]
-fn a_reader_beside_the_writer_gets_an_error_instead_of_waiting_for_a_damaged_marker() {
-    let disk = SimDisk::new(1);
-    let store = open(&disk);
-    for topic in ["t", "other"] {
-        store.create_topic(topic, TopicConfig::keep_all()).unwrap();
-    }
-    append(&store, "earlier", Acks::All);
+/// Commits a transaction with one record, so that only its marker has the outcome.
+fn commit_and_forget_decision(store: &Store) {
+    store.create_topic("other", TopicConfig::keep_all()).unwrap();
     let producer = store.producer().unwrap();
     // The later transactions replace the decision of the first one.
     for topic in ["t"].into_iter().chain(["other"; 10]) {
@@ -195,6 +190,15 @@ fn a_reader_beside_the_writer_gets_an_error_instead_of_waiting_for_a_damaged_mar
         txn.commit().unwrap();
         store.sync().unwrap();
     }
+}
+
+#[test]
+fn a_reader_beside_the_writer_gets_an_error_instead_of_waiting_for_a_damaged_marker() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    append(&store, "earlier", Acks::All);
+    commit_and_forget_decision(&store);
     append(&store, "later", Acks::All);
     damage_batch(&disk, 2, TIMESTAMP);
 
@@ -210,7 +214,10 @@ fn a_reader_beside_the_writer_gets_an_error_instead_of_waiting_for_a_damaged_mar
         consumer.seek_to_end().unwrap();
         consumer.seek("t", 0, 0).unwrap();
         assert_stalls(Vec::from_iter((0..2).map(|_| Ok(consumer.poll(Duration::ZERO)?.len()))));
+        assert!(!consumer.is_caught_up().unwrap());
+        assert!(is_stall(&consumer.poll(Duration::ZERO).unwrap_err()));
     }
+    assert!(is_stall(&partition.offset_for_time(i64::MAX).unwrap_err()));
     assert_stalls(Vec::from_iter([0, 1].map(|from| Ok(partition.read(from, 1 << 20)?.len()))));
     assert_stalls(partition.scan(0).map(|records| Ok(records?.len())).collect());
     assert_stalls(partition.range(..).unwrap().map(|record| record.map(|_| 1)).collect());
@@ -221,6 +228,23 @@ fn a_reader_beside_the_writer_gets_an_error_instead_of_waiting_for_a_damaged_mar
 
     let (all, unreadable) = scan(&partition.isolation_level(IsolationLevel::ReadUncommitted));
     assert_eq!((all.len(), unreadable), (3, vec![2]));
+}
+
+#[test]
+fn a_damaged_marker_is_no_error_for_a_reader_that_waits_for_another_transaction() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    let txn = store.producer().unwrap().begin().unwrap();
+    send(&txn, "k", "first");
+    commit_and_forget_decision(&store);
+    send(&txn, "k", "second");
+    damage_batch(&disk, 2, TIMESTAMP);
+
+    let partition = committed(&open_as(&disk, true));
+    assert_eq!(scan(&partition), (vec![], vec![]));
+    assert!(partition.get(3).unwrap().is_none());
+    assert!(matches!(partition.get(1).unwrap_err().kind(), ErrorKind::Damaged { .. }));
 }
 
 #[test]
@@ -249,7 +273,7 @@ fn damage_in_the_last_committed_batch_does_not_take_a_reader_past_the_committed_
     for (byte, has_unsynced) in [(LOW_BYTE_OF_OFFSET, false), (TIMESTAMP, true)] {
         let disk = SimDisk::new(1);
         let store = open(&disk);
-        store.create_topic("t", TopicConfig::keep_all()).unwrap();
+        store.create_topic("t", TopicConfig::keep_all().segment_bytes(250)).unwrap();
         append(&store, "first", Acks::All);
         append(&store, "damaged", Acks::All);
         if has_unsynced {
@@ -262,6 +286,12 @@ fn damage_in_the_last_committed_batch_does_not_take_a_reader_past_the_committed_
         append(&store, "later", Acks::All);
         let (values, unreadable) = scan(&partition);
         assert_eq!((&values[1], unreadable), (&(2, "later".to_owned()), vec![1]));
+
+        // A later segment gets the offset that the damaged batch has claimed.
+        for _ in 0..10 {
+            append(&store, "later", Acks::All);
+        }
+        assert_eq!(scan(&partition).0.len(), values.len() + 10);
     }
 }
 

@@ -503,7 +503,10 @@ impl<'l> Follower<'l> {
             state.last = None;
             return Ok(());
         };
-        state.last = match segment.find(self.log.high_watermark() - 1) {
+        let last_offset = self.log.high_watermark() - 1;
+        state.last = match segment.find(last_offset) {
+            // A damaged header claims offsets that the writer will give to another batch.
+            Ok(Some(found)) if found.header.last_offset() > last_offset => None,
             Ok(Some(found)) => Some(LastBatch::new(&segment, found.position, &found.header)),
             // The writer may have deleted or compacted a sealed segment. If the error has another cause, a read of that
             // segment reports it.

@@ -77,7 +77,7 @@ impl Visible {
             if self == Visible::NotAborted {
                 return Ok(true);
             }
-            log.check_not_stalled()?;
+            log.check_not_stalled(|_, id| id == producer_id)?;
             return Ok(false);
         }
         let ends = retried(log, || log.transaction_ends(offsets.clone()))?;
