@@ -155,6 +155,9 @@ struct World {
     durability: Durability,
     reference: Reference,
     open: Option<Transaction>,
+    /// [`FIRST`] has got a partition while it had records of the open transaction. Until that ends, a record can wait for
+    /// older ones of its key.
+    has_grown_in_transaction: bool,
     sent: u64,
 }
 
@@ -232,6 +235,7 @@ impl World {
     }
 
     fn settle(&mut self, outcome: State) {
+        self.has_grown_in_transaction = false;
         let all = self.reference.0.values_mut().flat_map(|records| records.values_mut());
         all.filter(|record| record.1 == State::Open).for_each(|record| record.1 = outcome);
         for partition in self.places(Pattern).iter().map(|at| self.partition(at)) {
@@ -310,6 +314,8 @@ impl World {
             }
             15..=16 if self.places(Assign).len() < 3 => {
                 let partitions = self.places(Assign).len() as u32 + 1;
+                let has_open = |at: &Place| self.reference.first(at, 0, State::Open).is_some();
+                self.has_grown_in_transaction |= self.places(Assign).iter().any(has_open);
                 self.store.update_topic(FIRST, self.config(FIRST).partitions(partitions)).unwrap();
                 "add a partition"
             }
@@ -350,6 +356,7 @@ impl World {
         let assigned = |consumer: &Consumer| -> Vec<Place> {
             consumer.assignment().map(|(topic, number)| (topic.to_owned(), number)).collect()
         };
+        let may_wait = |(topic, _): &Place| topic == FIRST && self.has_grown_in_transaction;
         for _ in 0..polls {
             let is_caught_up = match consumer.is_caught_up() {
                 Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => None,
@@ -359,7 +366,8 @@ impl World {
             let before = assigned(&consumer);
             if is_caught_up == Some(true) {
                 let all = if route == Assign { before } else { self.places(route) };
-                all.iter().try_for_each(|at| reader.skip_to(reference, at, i64::MAX))?;
+                let mut readable = all.iter().filter(|at| !may_wait(at));
+                readable.try_for_each(|at| reader.skip_to(reference, at, i64::MAX))?;
                 if route == Async {
                     check(poll_and_drop(consumer.recv_async()).is_none(), || "it was not caught up".into())?;
                 }
@@ -371,7 +379,11 @@ impl World {
             };
             let has_news =
                 reader.takes(reference, &records, consumer.take_gaps())? || before != assigned(&consumer);
-            check(has_news || is_caught_up.is_none(), || "it is not caught up, but gets nothing".into())?;
+            // Only a poll finds that a record has to wait.
+            let finds_wait =
+                !has_news && self.has_grown_in_transaction && consumer.is_caught_up().unwrap_or(true);
+            let is_right = has_news || finds_wait || is_caught_up.is_none();
+            check(is_right, || "it is not caught up, but gets nothing".into())?;
         }
         let (all, has_group) = (assigned(&consumer), !matches!(route, Saved | ReadOnly));
         match self.random.below(if polls == 0 || reader.next == reader.stored { 1 } else { 5 }) {
@@ -543,7 +555,17 @@ fn run(seed: u64, steps: usize) -> Vec<(Route, String)> {
     let store = manual(&clock).disk(&disk).open("/data").unwrap();
     let durability = [Durability::Disk, Durability::PageCache][seed as usize % 2];
     let (random, reference) = (Random(seed), Reference::default());
-    let mut world = World { random, clock, disk, store, durability, reference, open: None, sent: 0 };
+    let mut world = World {
+        random,
+        clock,
+        disk,
+        store,
+        durability,
+        reference,
+        open: None,
+        has_grown_in_transaction: false,
+        sent: 0,
+    };
     world.store.create_topic(FIRST, world.config(FIRST)).unwrap();
     world.send(false);
     let end = world.partition(&(FIRST.into(), 0)).try_high_watermark().unwrap();

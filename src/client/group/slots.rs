@@ -60,6 +60,8 @@ pub(super) struct Slots {
     topics: HashMap<usize, TopicSlot>,
     next_index: usize,
     by_name: HashMap<Arc<str>, usize>,
+    /// Whether the group had offsets in any topic before its present members. `None` until one of them needs it.
+    pub(super) had_offsets: Option<bool>,
 }
 
 impl Slots {

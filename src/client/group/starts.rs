@@ -35,7 +35,7 @@ pub(crate) enum GroupStart {
     Noted(Offset),
     /// No consumer has begun, and the partition is new to the group.
     New,
-    /// No consumer has begun, but the group has read the topic before.
+    /// No consumer has begun, but the group has read the topic before, or its pattern has matched a further topic.
     Added,
     /// No consumer has begun, and the group has no history in the topic.
     Open,
@@ -46,8 +46,15 @@ pub(crate) enum GroupStart {
 pub(crate) enum Route {
     Partitions,
     WholeTopics,
-    /// It subscribes, and so is a member of the group.
-    Member,
+    Names,
+    Pattern,
+}
+
+impl Route {
+    /// Returns `true` if the consumer subscribes, and so is a member of the group.
+    fn is_member(self) -> bool {
+        matches!(self, Route::Names | Route::Pattern)
+    }
 }
 
 impl Groups {
@@ -72,13 +79,13 @@ impl Groups {
             let (Some(log), Ok(Some(stored))) = (&log, stored) else { continue };
             topics_with_history.insert(topic.index);
             // For a member, remember the stored offset, so that a commit of the same position writes nothing.
-            if route == Route::Member {
+            if route.is_member() {
                 let at = TopicPartition { topic: topic.name.shared(), partition: *partition };
                 cell.commits.lock().remember_read(log, &at, topic.index, stored);
             }
         }
         // Search the group's offsets in all partitions of these topics.
-        self.with_replay(cell, |replay| {
+        let has_offsets = self.with_replay(cell, |replay| {
             let group = replay.groups.get(&cell.id)?;
             for (topic, _) in
                 partitions.chunk_by(|(a, _), (b, _)| a.index == b.index).filter_map(<[_]>::first)
@@ -94,16 +101,20 @@ impl Groups {
                     topics_with_history.insert(topic.index);
                 }
             }
-            Some(())
+            Some(group.offsets().next().is_some())
         })?;
         // The slots keep the first member's answers about the history for all members, because the starts that these
         // members write themselves must not count as history.
         let slots = &mut cell.state.lock().slots;
+        // A pattern also stands for the topics that were created since the group last ran. If records of those are
+        // deleted already, the group has missed them.
+        let resumes_pattern =
+            route == Route::Pattern && *slots.had_offsets.get_or_insert(has_offsets == Some(Some(true)));
         let mut starts = Vec::with_capacity(partitions.len());
         for ((topic, partition), stored) in partitions.iter().zip(stored) {
             let mut slot =
-                if route == Route::Member { slots.find_mut(topic.name.as_str(), topic.index) } else { None };
-            let mut was_read = topics_with_history.contains(&topic.index);
+                if route.is_member() { slots.find_mut(topic.name.as_str(), topic.index) } else { None };
+            let mut was_read = resumes_pattern || topics_with_history.contains(&topic.index);
             if let Some(slot) = &mut slot {
                 was_read = *slot.was_read.get_or_insert(was_read);
             }
@@ -143,7 +154,7 @@ impl Groups {
         }
         let commit_ms = self.env.clock.now_ms();
         let decide = |group: &GroupOffsets, written: &Written, _: &StoredOffsets| {
-            if route != Route::Member {
+            if !route.is_member() {
                 cell.check_empty(&cell.state.lock())?;
             }
             // Skip the topics that were deleted or created again meanwhile.

@@ -70,6 +70,26 @@ fn a_topic_that_is_created_after_the_subscription_is_read_whole() {
 }
 
 #[test]
+fn a_group_with_a_pattern_is_told_what_was_deleted_from_a_topic_that_is_newer_than_its_last_run() {
+    let store = Store::in_memory().unwrap();
+    let create_with_deleted_record = |topic| {
+        store.create_topic(topic, TopicConfig::default()).unwrap();
+        send_to_each(&store, topic, "deleted");
+        store.delete_records(topic, 0, 1).unwrap();
+    };
+    let gaps_of_run = || {
+        let mut consumer = store.group("g").consumer().unwrap();
+        consumer.subscribe_matching(|_| true).unwrap();
+        assert!(poll(&mut consumer).is_empty());
+        Vec::from_iter(consumer.take_gaps().into_iter().map(|gap| (gap.partition.to_string(), gap.offsets)))
+    };
+    create_with_deleted_record("earlier");
+    assert_eq!(gaps_of_run(), []);
+    create_with_deleted_record("later");
+    assert_eq!(gaps_of_run(), [("later-0".to_owned(), 0..1)]);
+}
+
+#[test]
 fn a_group_that_has_begun_at_the_end_does_not_get_the_history_later() {
     let store = store_with_old_records(1);
     let mut first = store.group("g").consumer_with(latest()).unwrap();
