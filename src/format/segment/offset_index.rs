@@ -148,8 +148,9 @@ pub(crate) fn lookup_near(bytes: &[u8], base: Offset, target: Offset) -> Option<
     let records_bytes =
         u64::from(end.saturating_sub(entry.position)).saturating_sub(BATCH_HEADER_BYTES as u64);
     let record_count = (entry.offset - previous_offset) as u64;
-    let records_before_target = (target - previous_offset - 1) as u64;
-    let estimate = (records_bytes * records_before_target).checked_div(record_count).unwrap_or(0);
+    // The target lies before the base if an earlier segment is lost.
+    let records_before_target = u64::try_from(target - previous_offset - 1).unwrap_or(0);
+    let estimate = records_bytes.saturating_mul(records_before_target).checked_div(record_count).unwrap_or(0);
     Some((entry, usize::try_from(estimate).unwrap_or(0)))
 }
 
@@ -221,6 +222,16 @@ mod tests {
     #[test]
     fn a_lookup_in_an_empty_index_finds_nothing() {
         assert_eq!((lookup(&[], 40, 40), lookup_end(&[], 40, 40)), (None, None));
+    }
+
+    #[test]
+    fn an_offset_before_the_base_is_estimated_at_the_start_of_the_first_batch() {
+        let mut index = OffsetIndex::new(40, 80);
+        assert!(index.append(45, 100) && index.append(50, 1_000));
+        assert_eq!(
+            lookup_near(index.bytes(), 40, 7),
+            Some((OffsetPosition { offset: 45, position: 100 }, 0))
+        );
     }
 
     #[test]
