@@ -99,6 +99,11 @@ impl BatchHeader {
         (self.attributes & at::DELETE_HORIZON != 0).then_some(self.base_timestamp)
     }
 
+    /// Returns the field that can have the delete horizon, whether or not the header is valid.
+    pub(crate) fn unchecked_base_timestamp(header: &[u8; BATCH_HEADER_BYTES]) -> i64 {
+        i64::from_be_bytes(at::get(header, at::BASE_TIMESTAMP))
+    }
+
     /// Returns the sequence number of the last record that the batch was written with, or -1 if it has none.
     #[inline]
     pub(crate) fn last_sequence(&self) -> i32 {

@@ -248,10 +248,17 @@ fn a_segment_that_was_compacted_after_the_last_round_is_repaired_with_the_same_b
         let sound = site.with(site.disk.kill());
         let (damaged, logs) = (site.with(site.disk.kill()), site.files(DATA, ".log"));
         let log = &logs[random.below(logs.len() as u64 - 1) as usize];
-        let len = site.disk.read_file(log).unwrap().len() as u64;
-        // Only the header of a batch has the time at which its tombstones are removed.
-        let Some(at) = (61..len).nth(random.below(len) as usize).or(len.checked_sub(1)) else { continue };
-        damaged.disk.rot(log, at, 1).unwrap();
+        let bytes = site.disk.read_file(log).unwrap();
+        // Only this field of a batch has the time at which its tombstones are removed.
+        const BASE_TIMESTAMP: std::ops::Range<usize> = 27..35;
+        let length = |at: &usize| Some(u32::from_be_bytes(*bytes.get(at + 8..)?.first_chunk()?) as usize);
+        let starts = Vec::from_iter(std::iter::successors(Some(0), |at| Some(at + 12 + length(at)?)));
+        let is_in_horizon = |at: &usize| {
+            starts.iter().any(|start| at.checked_sub(*start).is_some_and(|at| BASE_TIMESTAMP.contains(&at)))
+        };
+        let places = Vec::from_iter((0..bytes.len()).filter(|at| !is_in_horizon(at)));
+        let Some(at) = places.get(random.below(places.len() as u64) as usize) else { continue };
+        damaged.disk.rot(log, *at as u64, 1).unwrap();
         let report = damaged.repair().execute(DATA).unwrap();
         assert!(report.is_complete(), "case {case}: {report:?}");
         assert_same(&damaged.contents(), &sound.contents());

@@ -65,13 +65,15 @@ pub(super) fn fill(
     // A compaction ends at the base of the segment that was active at the time.
     let later = segments.iter().skip(index + 1).map(|later| later.base).filter(|base| *base > sparse_below);
     guesses.ends.extend([sparse_below].into_iter().chain(later).take(GUESSES_MAX));
+    let mut base_timestamps = Vec::new();
     for bytes in missing.values() {
         // The header of a damaged batch may be intact, and then has its delete horizon.
         let mut header = [0; BATCH_HEADER_BYTES];
         segment.file.read_at(&mut header, bytes.start)?;
         if let Ok(header) = BatchHeader::parse(&header) {
-            guesses.note_horizon(&header);
+            guesses.note_horizon(header.delete_horizon());
         }
+        base_timestamps.push(BatchHeader::unchecked_base_timestamp(&header));
     }
     // Collect the offsets of each key: from the backup's batches, and then from this and all later segments of the
     // store.
@@ -87,6 +89,10 @@ pub(super) fn fill(
                 Ok(())
             })?;
         }
+    }
+    // A header that is damaged in another field has the horizon too. These guesses are the worst, so they come last.
+    for timestamp in base_timestamps {
+        guesses.note_horizon(Some(timestamp));
     }
     let Some(segment) = segments.get_mut(index) else { return Ok(()) };
     // Try the compacted forms of each batch. One is used if a missing batch has its checksum and its length.
@@ -175,9 +181,9 @@ fn offset_of(header: &BatchHeader, record: &RawRecord<'_>) -> Offset {
 }
 
 impl Guesses {
-    fn note_horizon(&mut self, header: &BatchHeader) {
+    fn note_horizon(&mut self, horizon: Option<i64>) {
         let is_new = |horizon: &i64| self.horizons.len() < GUESSES_MAX && !self.horizons.contains(horizon);
-        self.horizons.extend(header.delete_horizon().filter(is_new));
+        self.horizons.extend(horizon.filter(is_new));
     }
 
     /// Records in `self.offsets` at which offsets the keys of a batch occur. For a batch of the backup, all keys are
@@ -185,7 +191,7 @@ impl Guesses {
     /// becomes one of the guesses.
     fn note(&mut self, header: &BatchHeader, batch: &[u8], source: BatchSource) {
         if source == BatchSource::Store {
-            self.note_horizon(header);
+            self.note_horizon(header.delete_horizon());
         }
         if header.is_control() {
             return;
