@@ -50,6 +50,8 @@ struct Member {
     /// The last call of its listener has failed.
     has_refused: bool,
     open: Option<OpenTransaction>,
+    /// The last transaction with its positions has failed.
+    has_aborted: bool,
 }
 
 /// A transaction with the positions that a member had.
@@ -177,6 +179,7 @@ impl World {
             refuses,
             has_refused: false,
             open: None,
+            has_aborted: false,
             instance,
             polled: None,
             has_lost: false,
@@ -280,13 +283,22 @@ impl World {
         match member.open.take() {
             None if is_member => {
                 let txn = self.store.producer().unwrap().begin().unwrap();
-                txn.commit_offsets(&member.consumer).unwrap();
+                if let Err(error) = txn.commit_offsets(&member.consumer) {
+                    // The input of the failed transaction comes again.
+                    let is_refused = matches!(error.kind(), ErrorKind::TransactionAborted { .. });
+                    assert!(is_refused && member.has_aborted, "{error}");
+                    for (p, next) in &mut member.next {
+                        *next = self.partitions[*p as usize].committed;
+                    }
+                    return;
+                }
                 member.open = Some(OpenTransaction { txn, offsets: member.next.clone(), is_valid: true });
             }
             None => {}
             Some(OpenTransaction { txn, offsets, is_valid }) => {
                 let committed = txn.commit();
                 assert_eq!(committed.is_ok(), is_valid && is_member, "{committed:?}");
+                member.has_aborted = committed.is_err();
                 self.note_commit(offsets.into_iter().filter(|_| committed.is_ok()), true);
             }
         }

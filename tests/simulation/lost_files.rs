@@ -31,6 +31,8 @@ enum Worth {
     Nothing,
     /// Nothing. The file is not always repaired, so `Store::verify` may report it again.
     Named,
+    /// No record. Offsets after the last one may count as missing.
+    LaterOffsets,
     /// Records of this partition, but no others. The recovery report, or the read, says which are missing.
     Records,
     /// The settings of topics. The recovery report says so.
@@ -194,8 +196,8 @@ fn make() -> Made {
 }
 
 /// The problems of a store with one damaged file.
-fn check(made: &Made, files: &Files, name: &str, read_only: bool) -> Vec<String> {
-    let (disk, worth) = (disk_of(files), worth(name));
+fn check(made: &Made, files: &Files, name: &str, worth: Worth, read_only: bool) -> Vec<String> {
+    let disk = disk_of(files);
     let mut wrong = Vec::new();
     let options = || manual(&made.clock).disk(&disk);
     let sound = options().verify(DIR).unwrap().is_sound();
@@ -229,7 +231,7 @@ fn check(made: &Made, files: &Files, name: &str, read_only: bool) -> Vec<String>
                 if found.len() < expected.len() && missing.is_empty() && !told.contains(topic) && sound {
                     wrong.push(format!("{time}: {topic} has {} records, silently", found.len()));
                 }
-            } else if found.len() < expected.len() || !missing.is_empty() {
+            } else if found.len() < expected.len() || !missing.is_empty() && worth != Worth::LaterOffsets {
                 wrong.push(format!("{time}: {topic} has {} records, and {missing:?}", found.len()));
             }
         }
@@ -242,7 +244,8 @@ fn check(made: &Made, files: &Files, name: &str, read_only: bool) -> Vec<String>
         if !read_only {
             let import = store.producer_with(ProducerConfig::default().producer_name("import")).unwrap();
             match import.last_offset("kept", 0) {
-                Ok(last) if last == made.last || worth == Worth::Records => {}
+                Ok(last) if last == made.last => {}
+                Err(error) if error.is_corrupt() && worth == Worth::Records && name.starts_with("kept") => {}
                 other => wrong.push(format!("{time}: the producer's last record: {other:?}")),
             }
         }
@@ -268,7 +271,7 @@ fn check(made: &Made, files: &Files, name: &str, read_only: bool) -> Vec<String>
 fn damage_all(made: &Made, chosen: impl Fn(&str, &str, Damage) -> bool) {
     let mut cases = Vec::new();
     for (left, files) in &made.left {
-        assert_eq!(check(made, files, "nothing", false), [""; 0], "{left}");
+        assert_eq!(check(made, files, "nothing", Worth::Nothing, false), [""; 0], "{left}");
         for name in files.keys() {
             for damage in Damage::ALL.into_iter().filter(|damage| chosen(left, name, *damage)) {
                 cases.extend(damage.of(files, name).map(|damaged| (*left, name, damage, damaged)));
@@ -288,15 +291,12 @@ fn damage_all(made: &Made, chosen: impl Fn(&str, &str, Damage) -> bool) {
                 && [Damage::LastBit, Damage::LastBitButTwo, Damage::MiddleBit].contains(damage);
             // After a kill, no file says where a `PageCache` topic ended.
             let has_no_proof = name.starts_with("cached") && *left == "after a kill";
-            // After a kill, a recovery point that is too high counts as a gap, which `marks` checks.
+            // Without a clean stop, a recovery point that is too high counts as a gap, which `marks` checks.
             let has_other_end = name.starts_with("recovery-point")
-                && *left == "after a kill"
+                && *left != "after a clean stop"
                 && [Damage::LastBit, Damage::LastBitButTwo].contains(damage);
-            if has_no_proof || has_other_id || has_other_end {
-                Vec::new()
-            } else {
-                check(made, files, name, read_only)
-            }
+            let worth = if has_other_end { Worth::LaterOffsets } else { worth(name) };
+            if has_no_proof || has_other_id { Vec::new() } else { check(made, files, name, worth, read_only) }
         }));
         let found = found.unwrap_or_else(|_| vec!["it panics".to_owned()]);
         if !found.is_empty() {

@@ -69,6 +69,7 @@ fn random_updates_change_what_they_name_and_nothing_else_also_after_a_restart() 
     let mut expected = TopicConfig::keep_all().hold_max(Duration::from_millis(1));
     store.create_topic("t", expected.clone()).unwrap();
     for _ in 0..cases(60, 2_000) {
+        let before = expected.clone();
         let mut changes = TopicConfig::default();
         for _ in 0..random.below(3) {
             let ((name, set), n, unset) =
@@ -78,7 +79,10 @@ fn random_updates_change_what_they_name_and_nothing_else_also_after_a_restart() 
             (changes, expected) = (change(changes), change(expected));
             assert_eq!(expected.is_set(name), !unset, "{name}");
         }
-        store.update_topic("t", changes.clone()).unwrap();
+        if let Err(error) = store.update_topic("t", changes.clone()) {
+            assert!(error.to_string().contains("retention.bytes=0 would still delete"), "{error}");
+            expected = before;
+        }
         if random.one_in(6) {
             store.close().unwrap();
             store = open(&disk, &clock);

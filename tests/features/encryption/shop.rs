@@ -135,9 +135,9 @@ impl Shop {
         };
         let plain = sized(TopicConfig::keep_all()).file_delete_delay(Duration::from_millis(setup.delay_ms));
         store.open_topic("outbox", plain.clone().partitions(2))?;
-        for topic in ["dead", "results"] {
-            store.open_topic(topic, plain.clone())?;
-        }
+        // A dead letter has the record, and quotes it twice.
+        store.open_topic("dead", plain.clone().segment_bytes(4 * setup.segment_bytes))?;
+        store.open_topic("results", plain)?;
         store.open_topic("profiles", sized(TopicConfig::default()).cleanup_policy(CleanupPolicy::COMPACT))?;
         let events =
             Events::open_with(&store, "shop", sized(TopicConfig::default()).durability(setup.durability))?;

@@ -108,11 +108,12 @@ pub(super) fn live(row: &Row<'_>, day: Day) {
     );
 }
 
-/// Returns `None` if the disk is full, and panics after any other error.
+/// Returns `None` if the disk is full, which can also have made a handler fail. Panics after any other error.
 #[track_caller]
 fn unless_full<T>(outcome: Outcome<T>) -> Option<T> {
     let is_full = |error: &(dyn std::error::Error + 'static)| {
-        error.downcast_ref().is_some_and(logstead::Error::is_full)
+        let mut causes = std::iter::successors(Some(error), |error| error.source());
+        causes.any(|cause| cause.downcast_ref().is_some_and(logstead::Error::is_full))
     };
     outcome.inspect_err(|error| assert!(is_full(&**error), "{error}")).ok()
 }

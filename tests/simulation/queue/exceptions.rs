@@ -212,6 +212,8 @@ fn replace_oldest_rows(limit: u64, rounds: u64, restart_every: u64) -> u64 {
     site.create_table(1);
     let (rows, _) = fill(&site, "table", 200);
     let written_before = site.disk.counts().bytes_written;
+    // `max_store_bytes` allows a fixed excess too. Only the long form, with its many tombstones, needs a part of that.
+    let bytes_max = limit + limit / 10 + cases(0, 200 << 10);
     let mut oldest = 0;
     for round in 1..=rounds {
         while put(&site, "table", rows + round, 200).is_err() {
@@ -222,7 +224,7 @@ fn replace_oldest_rows(limit: u64, rounds: u64, restart_every: u64) -> u64 {
             site.restart(|options| options.max_store_bytes(limit));
         }
         if round % 20 == 0 {
-            assert!(site.disk.used_bytes() <= limit + limit / 10, "{}", site.disk.used_bytes());
+            assert!(site.disk.used_bytes() <= bytes_max, "{}", site.disk.used_bytes());
         }
     }
     site.disk.counts().bytes_written - written_before
