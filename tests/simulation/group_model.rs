@@ -52,6 +52,8 @@ struct Member {
     open: Option<OpenTransaction>,
     /// The last transaction with its positions has failed.
     has_aborted: bool,
+    /// A later one was refused for that. So its input comes again, unless it commits its positions before it polls.
+    must_rewind: bool,
 }
 
 /// A transaction with the positions that a member had.
@@ -180,6 +182,7 @@ impl World {
             has_refused: false,
             open: None,
             has_aborted: false,
+            must_rewind: false,
             instance,
             polled: None,
             has_lost: false,
@@ -213,6 +216,11 @@ impl World {
         let Some(member) = self.members[i].as_mut().filter(|member| member.stalls_until <= now) else {
             return;
         };
+        if std::mem::take(&mut member.must_rewind) {
+            for (p, next) in &mut member.next {
+                *next = self.partitions[*p as usize].committed;
+            }
+        }
         let gone = member.is_gone(now);
         let polled = match member.consumer.poll(Duration::ZERO) {
             Err(error) if matches!(error.kind(), ErrorKind::Woken) => Ok(None),
@@ -284,12 +292,9 @@ impl World {
             None if is_member => {
                 let txn = self.store.producer().unwrap().begin().unwrap();
                 if let Err(error) = txn.commit_offsets(&member.consumer) {
-                    // The input of the failed transaction comes again.
                     let is_refused = matches!(error.kind(), ErrorKind::TransactionAborted { .. });
                     assert!(is_refused && member.has_aborted, "{error}");
-                    for (p, next) in &mut member.next {
-                        *next = self.partitions[*p as usize].committed;
-                    }
+                    member.must_rewind = true;
                     return;
                 }
                 member.open = Some(OpenTransaction { txn, offsets: member.next.clone(), is_valid: true });
@@ -350,6 +355,7 @@ impl World {
             ));
         }
         committed.unwrap();
+        member.must_rewind &= some;
         self.note_commit(offsets, sync);
     }
 
