@@ -106,10 +106,11 @@ impl Groups {
         // The slots keep the first member's answers about the history for all members, because the starts that these
         // members write themselves must not count as history.
         let slots = &mut cell.state.lock().slots;
+        let had_offsets =
+            route.is_member() && *slots.had_offsets.get_or_insert(has_offsets == Some(Some(true)));
         // A pattern also stands for the topics that were created since the group last ran. If records of those are
         // deleted already, the group has missed them.
-        let resumes_pattern =
-            route == Route::Pattern && *slots.had_offsets.get_or_insert(has_offsets == Some(Some(true)));
+        let resumes_pattern = had_offsets && route == Route::Pattern;
         let mut starts = Vec::with_capacity(partitions.len());
         for ((topic, partition), stored) in partitions.iter().zip(stored) {
             let mut slot =

@@ -90,6 +90,21 @@ fn a_group_with_a_pattern_is_told_what_was_deleted_from_a_topic_that_is_newer_th
 }
 
 #[test]
+fn the_start_of_one_member_gives_no_gap_to_a_member_with_a_pattern_in_a_new_group() {
+    let store = store_with_old_records(1);
+    store.create_topic("u", TopicConfig::default()).unwrap();
+    send_to_each(&store, "u", "deleted");
+    store.delete_records("u", 0, 1).unwrap();
+    let mut by_name = store.group("g").consume(["t"]).unwrap();
+    assert_eq!(poll(&mut by_name), ["old"]);
+    let mut by_pattern = store.group("g").consumer().unwrap();
+    by_pattern.subscribe_matching(|name| name == "u").unwrap();
+    assert!(poll(&mut by_pattern).is_empty());
+    assert_eq!(by_pattern.position("u", 0).unwrap(), 1);
+    assert!(by_pattern.take_gaps().is_empty());
+}
+
+#[test]
 fn a_group_that_has_begun_at_the_end_does_not_get_the_history_later() {
     let store = store_with_old_records(1);
     let mut first = store.group("g").consumer_with(latest()).unwrap();
