@@ -1,5 +1,7 @@
 //! A repair puts back what a backup has, keeps what is newer, and gives up records only on request.
 
+use std::time::Duration;
+
 use logstead::admin::Maintenance;
 use logstead::archive::{Repair, RepairReport, Restore};
 use logstead::encryption::Key;
@@ -263,6 +265,30 @@ fn a_segment_that_was_compacted_after_the_last_round_is_repaired_with_the_same_b
         assert!(report.is_complete(), "case {case}: {report:?}");
         assert_same(&damaged.contents(), &sound.contents());
     }
+}
+
+#[test]
+fn a_tombstone_with_a_damaged_header_is_repaired_after_many_compactions() {
+    let site = Site::new();
+    let (store, archiver) = site.archived(on_request());
+    store.update_topic("t", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+    let partition = store.topic("t").unwrap().partition(0).unwrap();
+    let delete =
+        |key: u32| partition.append([Record::to("t").key(&key.to_string())], None, Acks::All).unwrap();
+    delete(0);
+    archiver.stop().unwrap();
+    // Each compaction gives its tombstone another time of removal.
+    for key in 1..=10 {
+        store.compact_now("t").unwrap();
+        site.clock.advance(Duration::from_secs(60));
+        delete(key);
+    }
+    let (sound, damaged) = (site.with(site.disk.kill()), site.with(site.disk.kill()));
+    const HIGH_BYTE_OF_COUNT: u64 = 57;
+    damaged.disk.rot(&site.files(DATA, ".log")[0], HIGH_BYTE_OF_COUNT, 0x80).unwrap();
+    let report = damaged.repair().execute(DATA).unwrap();
+    assert!(report.is_complete(), "{report:?}");
+    assert_same(&damaged.contents(), &sound.contents());
 }
 
 #[test]

@@ -71,7 +71,7 @@ pub(super) fn fill(
         let mut header = [0; BATCH_HEADER_BYTES];
         segment.file.read_at(&mut header, bytes.start)?;
         if let Ok(header) = BatchHeader::parse(&header) {
-            guesses.note_horizon(header.delete_horizon());
+            guesses.note_horizon(&header);
         }
         base_timestamps.push(BatchHeader::unchecked_base_timestamp(&header));
     }
@@ -90,10 +90,10 @@ pub(super) fn fill(
             })?;
         }
     }
-    // A header that is damaged in another field has the horizon too. These guesses are the worst, so they come last.
-    for timestamp in base_timestamps {
-        guesses.note_horizon(Some(timestamp));
-    }
+    // A header that is damaged in another field has the horizon too. These guesses can be garbage, so they do not
+    // take the places of the others.
+    base_timestamps.retain(|timestamp| !guesses.horizons.contains(timestamp));
+    guesses.horizons.extend(base_timestamps.into_iter().take(GUESSES_MAX));
     let Some(segment) = segments.get_mut(index) else { return Ok(()) };
     // Try the compacted forms of each batch. One is used if a missing batch has its checksum and its length.
     for (header, batch) in &backup_batches {
@@ -181,9 +181,9 @@ fn offset_of(header: &BatchHeader, record: &RawRecord<'_>) -> Offset {
 }
 
 impl Guesses {
-    fn note_horizon(&mut self, horizon: Option<i64>) {
+    fn note_horizon(&mut self, header: &BatchHeader) {
         let is_new = |horizon: &i64| self.horizons.len() < GUESSES_MAX && !self.horizons.contains(horizon);
-        self.horizons.extend(horizon.filter(is_new));
+        self.horizons.extend(header.delete_horizon().filter(is_new));
     }
 
     /// Records in `self.offsets` at which offsets the keys of a batch occur. For a batch of the backup, all keys are
@@ -191,7 +191,7 @@ impl Guesses {
     /// becomes one of the guesses.
     fn note(&mut self, header: &BatchHeader, batch: &[u8], source: BatchSource) {
         if source == BatchSource::Store {
-            self.note_horizon(header.delete_horizon());
+            self.note_horizon(header);
         }
         if header.is_control() {
             return;
