@@ -295,15 +295,15 @@ impl Model {
         self.send(customer);
         self.catch_up(&self.shop.start_app().unwrap());
         self.forget(&[customer]);
-        let known = Vec::from_iter((0..CUSTOMERS).map(|customer| self.key_id(customer)));
         self.send(customer);
         self.catch_up(&self.shop.start_app().unwrap());
         self.run(10);
         self.vault_dir += "-backup";
-        let lost = Vec::from_iter((0..CUSTOMERS).filter(|customer| known[*customer].is_none()));
         // The program opens its views and timers only when it can read them.
         let (disk, setup) = (self.shop.disk.kill(), self.shop.setup.clone());
         let (keys, _vault) = Shop::open_vault(&disk, &setup, &self.vault_dir).unwrap();
+        let lost =
+            Vec::from_iter((0..CUSTOMERS).filter(|customer| !keys.contains(customer.to_string()).unwrap()));
         for customer in &lost {
             if self.random.one_in(2) {
                 // The customer comes back and gets a new key.

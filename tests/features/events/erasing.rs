@@ -243,6 +243,8 @@ fn a_subscription_does_not_continue_in_a_new_event_store_of_the_same_name() {
 }
 
 pub(super) fn has_traces(disk: &SimDisk) -> bool {
+    // In this copy, no thread of the store renames a file.
+    let disk = disk.kill();
     disk.files().iter().any(|file| disk.read_file(file).unwrap().windows(6).any(|bytes| bytes == b"SECRET"))
 }
 
