@@ -131,10 +131,10 @@ fn polls(partitions: u32) {
         let mut consumer = bench.store.consumer_with(config).unwrap();
         consumer.assign_all([support::TOPIC]).unwrap();
         consumer.seek_to_beginning().unwrap();
-        while !consumer.poll(Duration::ZERO).unwrap().is_empty() {}
+        while consumer.poll(Duration::ZERO).unwrap().iter().count() > 0 {}
         let run = move || {
             // The other side has appended records, too.
-            while !consumer.poll(Duration::ZERO).unwrap().is_empty() {}
+            while consumer.poll(Duration::ZERO).unwrap().iter().count() > 0 {}
             let polls = numbers().step_by(10).map(|p| {
                 append(p);
                 let (polled, took) = timed(|| consumer.poll(Duration::ZERO).unwrap());

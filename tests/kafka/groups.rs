@@ -143,8 +143,8 @@ fn kafkas_schemas_decode_what_our_groups_wrote() {
     static_member.subscribe(["t"]).unwrap();
     let mut dynamic = member(&store, "billing", "t");
     for _ in 0..2 {
-        static_member.poll(Duration::ZERO).unwrap();
-        dynamic.poll(Duration::ZERO).unwrap();
+        static_member.poll(Duration::ZERO).unwrap().iter().for_each(drop);
+        dynamic.poll(Duration::ZERO).unwrap().iter().for_each(drop);
     }
     let own = static_member.assignment().next().unwrap().1;
     static_member.commit_offsets([("t", own, OffsetAndMetadata::from(3).metadata("grün"))]).unwrap();

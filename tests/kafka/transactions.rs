@@ -94,7 +94,7 @@ fn write(seed: u64, home: &Path) {
             0 => drop(open.swap_remove(at)),
             1 | 2 => {
                 let txn = open.swap_remove(at);
-                if random.one_in(2) && !consumer.poll(Duration::ZERO).unwrap().is_empty() {
+                if random.one_in(2) && consumer.poll(Duration::ZERO).unwrap().iter().count() > 0 {
                     let _ = txn.commit_offsets(&consumer);
                 }
                 let _ = txn.commit();

@@ -220,7 +220,7 @@ fn a_commit_in_the_journal_has_one_sync_and_stays_within_its_calls() -> Result<(
         let records = || (0..partitions.cast_signed()).map(|to| Record::to("t").partition(to).value("v"));
         let mut before = [0; 3];
         for _ in 0..8 {
-            consumer.poll(Duration::ZERO)?;
+            consumer.poll(Duration::ZERO)?.iter().for_each(drop);
             before = totals(disk.counts());
             if !is_transaction {
                 producer.send_all(records())?;

@@ -56,6 +56,7 @@ mod shards;
 mod streams_crash;
 mod transaction_faults;
 mod transient_errors;
+mod unknown_outcomes;
 mod unsynced_limit;
 mod wasted_work;
 mod windows;

@@ -172,6 +172,7 @@ impl PendingOffsets {
             }
         }
         cell.decided.notify_all();
+        cell.progress.wake_held();
     }
 }
 

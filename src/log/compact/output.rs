@@ -40,6 +40,8 @@ pub(super) struct NewSegment {
     pub(super) files: Vec<String>,
     pub(super) bytes: u64,
     pub(super) sum: u32,
+    /// The offset after the last tombstone that has expired in this pass, or 0.
+    pub(super) tombstones_to: Offset,
 }
 
 impl<'o> Output<'o> {
@@ -122,6 +124,6 @@ impl<'o> Output<'o> {
         // Retention uses this time if records have no timestamps. It becomes durable with the content.
         self.file.set_modified_ms(modified_ms)?;
         self.file.sync_data()?;
-        Ok(NewSegment { files, bytes: self.written, sum: self.sum.finalize() })
+        Ok(NewSegment { files, bytes: self.written, sum: self.sum.finalize(), tombstones_to: 0 })
     }
 }

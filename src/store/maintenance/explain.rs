@@ -177,7 +177,10 @@ impl fmt::Display for RetentionReport {
         for partition in &self.partitions {
             writeln!(f, "\n{}-{} starts at {}", self.topic, partition.partition, partition.log_start)?;
             if let Some(group) = &partition.tombstones_kept_for {
-                writeln!(f, "its tombstones stay until group {group:?} has read them")?;
+                writeln!(
+                    f,
+                    "its tombstones stay until group {group:?} has read them or is idle for 30 days"
+                )?;
             }
             let mut rows = vec![COLUMNS.map(str::to_owned)];
             rows.extend(partition.segments.iter().map(SegmentRetention::row));

@@ -303,7 +303,7 @@ fn a_task_that_waits_for_records_of_a_checkpoint_is_woken_by_its_refresh() {
             let end = partition.try_high_watermark().unwrap();
             let read_all = Task::pending(async {
                 while next < end {
-                    next = consumer.recv_async().await.unwrap().next_offset().unwrap();
+                    next = consumer.recv_async().await.unwrap().iter().last().unwrap().offset() + 1;
                 }
             });
             source.checkpoint(&copy).unwrap();

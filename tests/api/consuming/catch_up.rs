@@ -194,7 +194,7 @@ fn catch_up_refuses_a_group_that_has_a_member_or_gets_one() -> Result<()> {
         result.is_err_and(|error| matches!(error.kind(), ErrorKind::GroupNotEmpty { .. }))
     };
     let mut member = group.consume(["t"])?;
-    member.poll(Duration::ZERO)?;
+    member.poll(Duration::ZERO)?.iter().for_each(drop);
     assert!(is_refused(waiting(&group).map(drop)));
     assert_eq!(member.poll(Duration::ZERO)?.len(), 100, "the refusal does not disturb the member");
     drop(member);

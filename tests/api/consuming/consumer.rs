@@ -150,7 +150,7 @@ fn positions_follow_seek_by_time_and_reset_policy() {
         consumer.assign([("t", 0)]).unwrap();
         assert_eq!(consumer.position("t", 0).unwrap(), expected);
         consumer.seek("t", 0, 77).unwrap();
-        consumer.poll(Duration::ZERO).unwrap();
+        consumer.poll(Duration::ZERO).unwrap().iter().for_each(drop);
         assert_eq!(consumer.position("t", 0).unwrap(), 5, "read from there to the end");
     }
     let mut strict =

@@ -1644,7 +1644,8 @@ fn an_automatic_commit_is_made_also_while_the_consumer_waits() {
     assert_eq!(bench.committed(0), Some(3));
 
     bench.fill("t", 0, 2);
-    assert!(poll_and_drop(a.recv_async()).is_some() && poll_and_drop(a.recv_async()).is_none());
+    assert!(poll_and_drop(a.recv_async()).is_some_and(|records| records.unwrap().iter().count() > 0));
+    assert!(poll_and_drop(a.recv_async()).is_none());
     assert_eq!(bench.committed(0), Some(5));
 }
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use logstead::codec::Plain;
 use logstead::testing::SimDisk;
+use logstead::typed::TypedTopic;
 use logstead::{
     Consumer, ConsumerConfig, ErrorKind, Offset, Producer, Record, Records, Store, TopicConfig, Transaction,
 };
@@ -105,13 +107,114 @@ fn a_program_can_commit_after_each_record() {
 
 #[test]
 fn a_poll_that_is_not_read_record_by_record_counts_as_a_whole() {
-    let ways: [fn(&Records); 2] = [|_| (), |records| _ = (records.iter().next(), records.batches().count())];
+    let ways: [fn(&Records); 2] =
+        [|records| _ = records.len(), |records| _ = (records.iter().next(), records.batches().count())];
     for look_at in ways {
         let (store, _, mut consumer) = begin(1, ConsumerConfig::default());
         look_at(&poll(&mut consumer));
         consumer.commit().unwrap();
         assert_eq!(lag(&store), 0);
     }
+}
+
+#[test]
+fn a_commit_or_a_position_before_the_iteration_covers_a_poll_that_the_program_holds() {
+    let (store, _, mut consumer) = begin(1, in_pairs());
+    let records = poll(&mut consumer);
+    assert_eq!(consumer.position("in", 0).unwrap(), 2);
+    drop(records);
+    assert_eq!(consumer.position("in", 0).unwrap(), 0);
+    let records = poll(&mut consumer);
+    consumer.commit().unwrap();
+    drop(records);
+    assert_eq!(lag(&store), 4);
+    assert_eq!(offsets(&mut consumer), [2, 3]);
+}
+
+#[test]
+fn a_program_that_stops_commits_nothing_of_a_poll_that_it_has_dropped_unread() {
+    for config in [in_pairs(), in_pairs().enable_auto_commit(true)] {
+        let (store, _, mut consumer) = begin(1, config);
+        assert_eq!(offsets(&mut consumer), [0, 1]);
+        poll(&mut consumer);
+        consumer.commit().unwrap();
+        consumer.close().unwrap();
+        assert_eq!(lag(&store), 4);
+    }
+}
+
+#[test]
+fn a_loop_that_drops_its_polls_and_commits_skips_the_backlog() {
+    let (store, _, mut consumer) = begin(2, in_pairs());
+    for _ in 0..2 * RECORDS {
+        poll(&mut consumer);
+        assert!(!consumer.is_caught_up().unwrap());
+        consumer.commit().unwrap();
+    }
+    assert!(consumer.is_caught_up().unwrap());
+    assert_eq!(lag(&store), 0);
+}
+
+#[test]
+fn the_record_at_which_a_loop_is_left_comes_again_unless_it_may_be_committed() {
+    let next_after_first = |consumer: &mut Consumer, then: fn(&mut Consumer)| {
+        poll(consumer).iter().next().unwrap();
+        then(consumer);
+        offsets(consumer)[0]
+    };
+    let member = || begin(1, in_pairs()).2;
+    assert_eq!(next_after_first(&mut member(), |_| ()), 0);
+    assert_eq!(next_after_first(&mut member(), |member| member.commit_offsets([("in", 0, 0)]).unwrap()), 0);
+    assert_eq!(next_after_first(&mut member(), |member| member.commit_offsets([("in", 0, 1)]).unwrap()), 1);
+    assert_eq!(next_after_first(&mut member(), |member| member.commit().unwrap()), 1);
+    assert_eq!(next_after_first(&mut member(), |member| drop(member.group_metadata().unwrap())), 1);
+
+    let (store, _, mut automatic) = begin(1, in_pairs().enable_auto_commit(true));
+    assert_eq!(next_after_first(&mut automatic, |_| ()), 1);
+    let mut without_group = store.consumer().unwrap();
+    without_group.assign_all(["in"]).unwrap();
+    without_group.seek_to_beginning().unwrap();
+    assert_eq!(next_after_first(&mut without_group, |_| ()), 1);
+}
+
+#[test]
+fn a_transaction_that_may_have_got_a_record_twice_is_refused() {
+    let (store, producer, mut consumer) = begin(1, in_pairs());
+    let transaction = producer.begin().unwrap();
+    for _ in 0..2 {
+        let offset = poll(&mut consumer).iter().next().unwrap().offset();
+        transaction.send(Record::to("out").timestamp_ms(offset)).unwrap();
+    }
+    let error = transaction.commit_offsets(&consumer).unwrap_err();
+    assert!(error.to_string().contains("call commit_offsets before each further poll"), "{error}");
+    drop(transaction);
+    finish(&store, &producer, &mut consumer);
+}
+
+#[test]
+fn a_typed_topic_without_records_in_a_poll_leaves_the_other_topics_uncommitted() {
+    let (store, _, mut consumer) = begin(1, in_pairs());
+    let records = poll(&mut consumer);
+    assert_eq!(TypedTopic::<(), i32>::without_keys("out", Plain).read(&records).count(), 0);
+    consumer.commit().unwrap();
+    assert_eq!(lag(&store).cast_signed(), RECORDS);
+}
+
+#[test]
+fn a_topic_that_a_file_of_positions_lacks_begins_at_its_first_record() {
+    let (store, producer, _) = begin(1, in_pairs());
+    producer.send_all([Record::to("out")]).unwrap();
+    let run = |topics: &[&str], config| {
+        let mut consumer = store.consumer_with(config).unwrap();
+        consumer.assign_all(topics.iter().copied()).unwrap();
+        consumer.load_positions("/positions").unwrap();
+        (poll(&mut consumer).len(), consumer)
+    };
+    assert_eq!(run(&["in"], crate::common::latest()).0, 0);
+    let (count, mut consumer) = run(&["in"], ConsumerConfig::default());
+    assert_eq!(count, RECORDS as usize);
+    consumer.save_positions("/positions").unwrap();
+    assert_eq!(run(&["in", "out"], ConsumerConfig::default()).0, 1);
 }
 
 #[test]
@@ -284,7 +387,7 @@ fn a_commit_or_a_seek_in_one_partition_does_not_skip_the_other_input_of_an_abort
 #[test]
 fn an_abort_does_not_cancel_a_replay() {
     let (store, producer, mut consumer) = begin(1, ConsumerConfig::default());
-    poll(&mut consumer);
+    offsets(&mut consumer);
     consumer.commit().unwrap();
     consumer.seek_to_beginning().unwrap();
     process(&producer, &mut consumer).commit_offsets(&consumer).unwrap();

@@ -5,6 +5,7 @@ mod consumer;
 mod groups;
 mod handover;
 mod last_poll;
+mod loops;
 mod moved_keys;
 mod positions;
 mod range;

@@ -6,6 +6,8 @@ use std::time::Duration;
 use logstead::testing::SimDisk;
 use logstead::{Consumer, ConsumerConfig, Record, RecordRef, Store, TopicConfig};
 
+use crate::common::{Random, cases, seed, telling};
+
 const KEYS: usize = 20;
 const ROUNDS: i64 = 3;
 
@@ -137,4 +139,96 @@ fn records_without_a_key_pass_an_old_backlog() {
     store.producer().unwrap().send_all([Record::to("t").partition(1)]).unwrap();
     let records = store.group("g").consume(["t"]).unwrap().poll(Duration::ZERO).unwrap();
     assert_eq!(records.len(), KEYS + 1);
+}
+
+/// Lets the members of a group on a grown topic take random turns, in which they may fail, leave or join. Then they take
+/// turns without faults until all records can have been read. `turn` gets `true` while there are faults.
+fn take_turns(store: &Store, random: &mut Random, mut turn: impl FnMut(&mut Consumer, &mut Random, bool)) {
+    let member = |random: &mut Random| {
+        let config = ConsumerConfig::default().max_poll_records([4, 500][random.below(2) as usize]);
+        let mut consumer = store.group("g").consumer_with(config).unwrap();
+        consumer.subscribe(["t"]).unwrap();
+        consumer
+    };
+    let mut members = vec![member(random), member(random)];
+    for _ in 0..random.below(40) {
+        let index = random.below(members.len() as u64) as usize;
+        match random.below(16) {
+            0 if members.len() > 1 => drop(members.remove(index)),
+            1 => members.push(member(random)),
+            2 => members = vec![member(random), member(random)],
+            _ => turn(&mut members[index], random, true),
+        }
+    }
+    for _ in 0..KEYS {
+        members.iter_mut().for_each(|member| turn(member, random, false));
+    }
+    assert_eq!(store.group("g").lag().unwrap().total, 0);
+}
+
+fn for_each_history(check: impl Fn(&Store, &mut Random)) {
+    let mut seeds = Random(seed());
+    for _ in 0..cases(24, 400) {
+        let seed = seeds.next();
+        let check = || check(&grown(&SimDisk::in_memory()), &mut Random(seed));
+        telling(|| format!("the history with the seed {seed}"), check);
+    }
+}
+
+#[test]
+fn the_last_value_that_a_group_gets_for_a_key_is_its_newest_whichever_members_fail() {
+    for_each_history(|store, random| {
+        let mut read = Read::default();
+        take_turns(store, random, |member, random, has_faults| {
+            member.poll(Duration::ZERO).unwrap().iter().for_each(|record| read.add(record));
+            if !has_faults || random.one_in(4) {
+                member.commit().unwrap();
+            } else if random.one_in(8) {
+                member.seek_to_committed().unwrap();
+            }
+        });
+        assert_eq!(read.0.len(), KEYS);
+        assert!(read.0.values().all(|rounds| rounds.last() == Some(&(ROUNDS - 1))), "{:?}", read.0);
+    });
+}
+
+#[test]
+fn transactions_copy_each_key_once_and_in_order_whichever_of_them_fail() {
+    for_each_history(|store, random| {
+        let output = store.create_topic("out", TopicConfig::default()).unwrap();
+        let mut producers = HashMap::new();
+        take_turns(store, random, |member, random, has_faults| {
+            let records = member.poll(Duration::ZERO).unwrap();
+            let id = member.member_id().unwrap().to_owned();
+            let transaction =
+                producers.entry(id).or_insert_with(|| store.producer().unwrap()).begin().unwrap();
+            for record in &records {
+                let copy = Record::to(&output).key(record.key().unwrap()).timestamp_ms(record.timestamp_ms());
+                transaction.send(copy).unwrap();
+            }
+            let fails = has_faults && random.one_in(4);
+            if !fails && transaction.commit_offsets(member).is_ok() {
+                transaction.commit().unwrap();
+            }
+        });
+        let mut read = Read::default();
+        output.partition(0).unwrap().last(999).unwrap().iter().for_each(|record| read.add(record));
+        assert!(read.is_whole_and_in_order(), "{:?}", read.0);
+    });
+}
+
+#[test]
+fn members_that_never_commit_get_each_key_once_and_in_order() {
+    let store = grown(&SimDisk::new(1));
+    let mut members = [(); 2].map(|()| store.group("g").consume(["t"]).unwrap());
+    while members.iter().any(|member| member.assignment().count() < 2) {
+        members.iter_mut().for_each(|member| drop(member.poll(Duration::ZERO).unwrap()));
+    }
+    let mut read = Read::default();
+    for _ in 0..KEYS {
+        for member in &mut members {
+            member.poll(Duration::ZERO).unwrap().iter().for_each(|record| read.add(record));
+        }
+    }
+    assert!(read.is_whole_and_in_order());
 }

@@ -68,7 +68,7 @@ impl Scene {
 
 fn poll_often(consumer: &mut Consumer) {
     for _ in 0..5 {
-        consumer.poll(Duration::ZERO).unwrap();
+        consumer.poll(Duration::ZERO).unwrap().iter().for_each(drop);
     }
 }
 

@@ -214,6 +214,36 @@ fn a_group_that_commits_in_any_way_is_not_logged() {
 }
 
 #[test]
+fn a_consumer_that_keeps_getting_the_same_record_says_why_once() {
+    if ran_alone(a_consumer_that_keeps_getting_the_same_record_says_why_once) {
+        return;
+    }
+    let logged = with_records();
+    let producer = logged.store.producer().unwrap();
+    let loop_of = |group: &str, round: &dyn Fn(&mut Consumer)| {
+        let mut consumer = member(&logged.store, group, "t");
+        (0..30).for_each(|_| round(&mut consumer));
+    };
+    let take_first = |consumer: &mut Consumer| _ = consumer.poll(Duration::ZERO).unwrap().iter().next();
+    loop_of("a", &|consumer| _ = consumer.poll(Duration::ZERO).unwrap().is_empty());
+    logged.expect(&[
+        "t-0: a consumer of group \"a\" keeps getting offset 0, because that record is dropped unread",
+    ]);
+    loop_of("b", &take_first);
+    logged.expect(&["keeps getting offset 0, because its loop is left at that record without a commit"]);
+    loop_of("c", &|consumer| {
+        consumer.poll(Duration::ZERO).unwrap().iter().for_each(drop);
+        producer.begin().unwrap().commit_offsets(consumer).unwrap();
+    });
+    logged.expect(&["keeps getting offset 0, because the transactions with its records are aborted"]);
+    loop_of("d", &|consumer| {
+        take_first(consumer);
+        consumer.commit().unwrap();
+    });
+    logged.expect(&[]);
+}
+
+#[test]
 fn a_group_that_has_a_reason_not_to_commit_is_not_logged() {
     if ran_alone(a_group_that_has_a_reason_not_to_commit_is_not_logged) {
         return;

@@ -300,7 +300,7 @@ fn a_task_sends_reads_and_commits_durably_while_the_clock_stands_still() {
         assert_eq!(after.group("g").committed().unwrap()[0].1.offset, 2 * round as i64);
     }
     producer.send(Record::to("t").value("it is read")).unwrap().wait().unwrap();
-    block_on(consumer.recv_async()).unwrap();
+    assert_eq!(block_on(consumer.recv_async()).unwrap().len(), 1);
     disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, true);
     assert!(block_on(consumer.commit_durable_async()).is_err());
     producer.send(Record::to("t").value("it is lost")).unwrap();

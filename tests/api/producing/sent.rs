@@ -146,7 +146,7 @@ fn a_waiting_async_send_is_not_passed_by_a_later_one_that_would_fit() {
     let large = Task::pending(producer.send_async(Record::to("t").value(LARGE)));
     let small = Task::pending(producer.send_async(Record::to("t")));
     let mut consumer = store.group("g").consume(["t"]).unwrap();
-    while !consumer.poll(Duration::ZERO).unwrap().is_empty() {}
+    while consumer.poll(Duration::ZERO).unwrap().iter().count() > 0 {}
     consumer.commit().unwrap();
     store.maintain().unwrap();
     let deliveries = [large.finish(), small.finish()];

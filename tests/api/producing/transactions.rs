@@ -776,7 +776,7 @@ impl Run {
     fn commit(&mut self, (number, txn): (usize, Transaction), consumer: &mut Consumer, random: &mut Random) {
         let sent = &mut self.sent[number];
         let has_records = !sent.records.is_empty();
-        if has_records && random.one_in(2) && !consumer.poll(Duration::ZERO).unwrap().is_empty() {
+        if has_records && random.one_in(2) && consumer.poll(Duration::ZERO).unwrap().iter().count() > 0 {
             let position = consumer.position("in", 0).unwrap();
             sent.position = txn.commit_offsets(consumer).is_ok().then_some(position);
         }

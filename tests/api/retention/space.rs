@@ -567,7 +567,7 @@ fn a_consumer_that_is_told_of_the_deletion_of_its_topic_keeps_none_of_its_space(
     let mut consumer = bench.store.consumer().unwrap();
     consumer.assign_all(["t"]).unwrap();
     consumer.seek_to_beginning().unwrap();
-    while !consumer.poll(Duration::ZERO).unwrap().is_empty() {}
+    while consumer.poll(Duration::ZERO).unwrap().iter().count() > 0 {}
     bench.store.delete_topic("t").unwrap();
     for _ in 0..2 {
         assert!(matches!(consumer.poll(Duration::ZERO).unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));

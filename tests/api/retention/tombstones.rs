@@ -1,13 +1,14 @@
 //! What a compaction keeps and removes so that a deleted key stays deleted, and nothing else is.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logstead::clock::ManualClock;
 use logstead::inbox::Inbox;
 use logstead::testing::SimDisk;
-use logstead::{CleanupPolicy, Consumer, ConsumerConfig, Record, Store, TopicConfig};
+use logstead::{CleanupPolicy, Consumer, ConsumerConfig, ErrorKind, Record, Result, Store, TopicConfig};
 
-use crate::common::manual;
+use crate::common::{Random, cases, manual, seed, telling};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -52,11 +53,10 @@ fn compact_for_days(store: &Store, clock: &ManualClock) {
 }
 
 #[test]
-fn a_tombstone_stays_until_each_group_that_has_begun_has_read_it() {
+fn a_tombstone_stays_until_each_group_has_committed_past_it() {
     let (store, clock) = open(&SimDisk::new(1), compacted());
     send(&store, row("k").value("v"));
     store.group("slow").commit_offsets([("t", 0, 1)]).unwrap();
-    store.group("not begun").commit_offsets([("t", 0, 0)]).unwrap();
     send(&store, row("k"));
     compact_for_days(&store, &clock);
     assert_eq!(tombstones(&store, 0), 1);
@@ -94,24 +94,217 @@ fn a_tombstone_stays_for_a_member_that_has_read_the_value_and_committed_nothing(
     let report = store.explain_retention("t").unwrap();
     assert_eq!(report.partitions[0].tombstones_kept_for.as_deref(), Some("g"));
     assert_eq!(read_all(&mut member), 1);
+    member.commit().unwrap();
     store.compact_now("t").unwrap();
     assert_eq!(tombstones(&store, 0), 0);
 }
 
 #[test]
-fn a_tombstone_stays_for_a_member_that_reads_the_value_again_before_its_committed_offset() {
+fn a_tombstone_stays_for_a_group_that_was_reset() {
     let (store, clock) = open(&SimDisk::new(1), compacted());
     send(&store, row("k").value("v"));
+    store.group("g").commit_offsets([("t", 0, 0)]).unwrap();
     send(&store, row("k"));
-    store.group("g").commit_offsets([("t", 0, 2)]).unwrap();
-    let mut member = member(&store);
-    member.seek_to_beginning().unwrap();
-    assert_eq!(member.poll(Duration::ZERO).unwrap().iter().count(), 1);
     compact_for_days(&store, &clock);
     assert_eq!(tombstones(&store, 0), 1);
+}
+
+#[test]
+fn a_tombstone_waits_until_both_it_and_the_offset_of_the_group_are_thirty_days_old() {
+    // The days from the commit to the tombstone, and those on which the group commits a record before it.
+    for (quiet_days, last_commit_day) in [(60, 0), (0, 20)] {
+        let (store, clock) = open(&SimDisk::new(1), compacted());
+        store.producer().unwrap().send_all(["a", "b", "k"].map(|key| row(key).value("v"))).unwrap();
+        store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
+        clock.advance(DAY * quiet_days);
+        send(&store, row("k"));
+        let last_day = (0..100).find(|day| {
+            if *day > 0 && *day == last_commit_day {
+                store.group("g").commit_offsets([("t", 0, 2)]).unwrap();
+            }
+            store.compact_now("t").unwrap();
+            clock.advance(DAY);
+            tombstones(&store, 0) == 0
+        });
+        assert_eq!(last_day, Some(last_commit_day + 30));
+    }
+}
+
+#[track_caller]
+fn assert_missed<T: std::fmt::Debug>(result: Result<T>) {
+    let error = result.unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::MissedTombstones { position: 1, .. }), "{error}");
+    assert!(
+        error.to_string().contains("t-0") && error.to_string().contains("seek to the beginning"),
+        "{error}"
+    );
+}
+
+#[test]
+fn a_group_that_has_missed_a_tombstone_gets_an_error_until_it_seeks() {
+    let disk = SimDisk::new(1);
+    let (store, clock) = open(&disk, compacted());
+    send(&store, row("k").value("v"));
+    store.group("g").catch_up(["t"], |_| Ok(())).unwrap();
+    send(&store, row("k"));
+    (0..12).for_each(|_| compact_for_days(&store, &clock));
+    store.close().unwrap();
+
+    let store = manual(&clock).disk(&disk).open("/s").unwrap();
+    let group = store.group("g");
+    assert_missed(group.catch_up(["t"], |_| Ok(())));
+    let pool = group.run_with(group.consume(["t"]).unwrap(), Default::default(), |_| Ok(())).unwrap();
+    assert_missed(pool.join());
+    let mut in_other_process =
+        manual(&clock).disk(&disk).open_read_only("/s").unwrap().group("g").consumer().unwrap();
+    in_other_process.assign_all(["t"]).unwrap();
+    assert_missed(in_other_process.poll(Duration::ZERO));
+    for _ in 0..2 {
+        let mut consumer = group.consumer().unwrap();
+        consumer.assign_all(["t"]).unwrap();
+        assert!(!consumer.is_caught_up().unwrap());
+        assert_missed(consumer.poll(Duration::ZERO));
+        // This must not make the offset look recent.
+        consumer.commit().unwrap();
+    }
+    let mut member = member(&store);
+    member.seek_to_beginning().unwrap();
+    assert_eq!(read_all(&mut member), 0);
+    member.commit().unwrap();
     drop(member);
-    store.compact_now("t").unwrap();
+    assert_eq!(group.catch_up(["t"], |_| Ok(())).unwrap(), 0);
+}
+
+/// A program that copies the keys of `t`.
+struct KeyCopy {
+    /// The name of its group or its file. Without either it keeps its consumer.
+    group: Option<&'static str>,
+    file: Option<&'static str>,
+    consumer: Option<Consumer>,
+    keys: BTreeSet<Vec<u8>>,
+    /// The day of its last poll.
+    polled_on: u32,
+}
+
+impl KeyCopy {
+    fn begin(&self, store: &Store) -> Consumer {
+        let config = ConsumerConfig::default().max_poll_records(3);
+        let config = self.group.into_iter().fold(config, ConsumerConfig::group_id);
+        let mut consumer = store.consumer_with(config).unwrap();
+        consumer.assign_all(["t"]).unwrap();
+        match (self.group, self.file) {
+            (None, None) => consumer.seek_to_beginning().unwrap(),
+            (_, Some(file)) => drop(consumer.load_positions(file).unwrap()),
+            (Some(_), None) => {}
+        }
+        consumer
+    }
+
+    /// Takes one poll. Returns whether the copy has caught up, and whether it had to begin again.
+    fn poll(&mut self, store: &Store) -> (bool, bool) {
+        let mut consumer = self.consumer.take().unwrap_or_else(|| self.begin(store));
+        let polled = consumer.poll(Duration::ZERO);
+        if let Err(error) = &polled {
+            assert!(matches!(error.kind(), ErrorKind::MissedTombstones { .. }), "{error}");
+            self.keys.clear();
+            consumer.seek_to_beginning().unwrap();
+        }
+        for record in polled.iter().flatten() {
+            let key = record.key().unwrap().to_vec();
+            _ = if record.value().is_some() { self.keys.insert(key) } else { self.keys.remove(&key) };
+        }
+        let is_caught_up = consumer.is_caught_up().unwrap();
+        match (self.group, self.file) {
+            (None, None) => self.consumer = Some(consumer),
+            (_, Some(file)) => consumer.save_positions(file).unwrap(),
+            (Some(_), None) => consumer.commit().unwrap(),
+        }
+        (is_caught_up, polled.is_err())
+    }
+}
+
+#[test]
+fn a_reader_that_pauses_at_random_ends_with_the_live_keys_or_gets_an_error() {
+    let mut seeds = Random(seed());
+    for _ in 0..cases(3, 60) {
+        let seed = seeds.next();
+        telling(|| format!("the history with the seed {seed}"), || copy_with_pauses(Random(seed)));
+    }
+}
+
+fn copy_with_pauses(mut random: Random) {
+    let (store, clock) = open(&SimDisk::in_memory(), compacted());
+    let mut copies = [(Some("g"), None), (None, Some("/positions")), (None, None)]
+        .map(|(group, file)| KeyCopy { group, file, consumer: None, keys: BTreeSet::new(), polled_on: 0 });
+    let mut live = BTreeSet::new();
+    let mut day = 0;
+    for _ in 0..50 {
+        for _ in 0..random.below(4) {
+            let key = random.below(12).to_string();
+            if live.remove(key.as_bytes()) {
+                send(&store, row(&key));
+            } else {
+                send(&store, row(&key).value("v"));
+                live.insert(key.into_bytes());
+            }
+        }
+        let days = [0, 1, 2, 16][random.below(4) as usize];
+        day += days;
+        clock.advance(DAY * days);
+        store.compact_now("t").unwrap();
+        let copy = &mut copies[random.below(3) as usize];
+        for _ in 0..[1, 50][random.below(2) as usize] {
+            let (is_caught_up, has_begun_again) = copy.poll(&store);
+            let least_pause = if copy.group.is_some() { 30 } else { 0 };
+            assert!(!has_begun_again || day - copy.polled_on >= least_pause);
+            copy.polled_on = day;
+            if is_caught_up {
+                assert_eq!(copy.keys, live);
+                break;
+            }
+        }
+    }
+    // Groups that have stopped reading keep no tombstones.
+    (0..12).for_each(|_| compact_for_days(&store, &clock));
     assert_eq!(tombstones(&store, 0), 0);
+}
+
+#[test]
+fn a_reader_in_its_first_pass_gets_no_error_for_tombstones_that_delete_nothing_of_its_copy() {
+    for (group, file) in [(Some("g"), None), (None, Some("/positions")), (None, None)] {
+        let (store, clock) = open(&SimDisk::in_memory(), compacted());
+        let keys = Vec::from_iter((0..30).map(|key| key.to_string()));
+        store.producer().unwrap().send_all(keys.iter().map(|key| row(key).value("v"))).unwrap();
+        send(&store, row("0"));
+        compact_for_days(&store, &clock);
+        send(&store, row("1"));
+        store.compact_now("t").unwrap();
+        let mut copy = KeyCopy { group, file, consumer: None, keys: BTreeSet::new(), polled_on: 0 };
+        for _ in 0..10 {
+            let (_, has_begun_again) = copy.poll(&store);
+            assert!(!has_begun_again);
+            compact_for_days(&store, &clock);
+        }
+        assert_eq!(copy.keys.len(), 28);
+    }
+}
+
+#[test]
+fn a_deleted_value_leaves_a_table_with_few_changes_unless_the_program_has_lifted_the_lag() {
+    for (config, stays) in [(compacted(), false), (compacted().max_compaction_lag(Duration::MAX), true)] {
+        let (store, clock) = open(&SimDisk::in_memory(), config);
+        let keys = Vec::from_iter((0..90).map(|key| key.to_string()));
+        store.producer().unwrap().send_all(keys.iter().map(|key| row(key).value("v"))).unwrap();
+        send(&store, row("k").value("secret"));
+        store.compact_now("t").unwrap();
+        send(&store, row("k"));
+        for day in 0..40 {
+            assert!(day > 29 || has_value(&store, "secret"));
+            clock.advance(DAY);
+            (0..3).for_each(|_| drop(store.maintain().unwrap()));
+        }
+        assert_eq!(has_value(&store, "secret"), stays);
+    }
 }
 
 #[test]
@@ -160,7 +353,7 @@ fn a_full_store_names_the_group_for_which_it_keeps_tombstones() {
     let producer = store.producer().unwrap();
     let error = (0..100).find_map(|number| {
         let key = format!("{number:020000}");
-        clock.advance(DAY);
+        clock.advance(DAY / 4);
         let sent = producer.send_all([row(&key).value("v"), row(&key)]);
         drop(store.compact_now("t"));
         sent.err()

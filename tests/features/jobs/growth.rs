@@ -45,13 +45,14 @@ fn a_moved_key_waits_only_for_its_own_earlier_records() {
 }
 
 #[test]
-fn keys_keep_their_order_through_several_growths_with_any_members_and_buffers() {
+fn keys_keep_their_order_through_several_growths_with_any_order_members_and_buffers() {
     let mut random = Random(seed());
-    for case in 0..cases(2, 24) {
+    for case in 0..cases(4, 24) {
         let world = World::new();
         let counts = [1, 2, 2, 3, 4];
         (0..).zip(counts).for_each(|(round, partitions)| send_round(&world, round, partitions));
-        let config = by_key().buffered_records([4, 1_000][random.below(2) as usize]);
+        let order = [OrderBy::Key, OrderBy::Partition][(case % 2) as usize];
+        let config = by_key().order_by(order).buffered_records([4, 1_000][random.below(2) as usize]);
         let members = Vec::from_iter((0..=case % 3).map(|_| world.jobs(config.clone())));
         until(|| members.iter().all(|jobs| !jobs.progress().partitions.is_empty()));
         let (held, mut done) = (RefCell::new(Vec::new()), Vec::new());

@@ -79,7 +79,8 @@ fn write_reports(store: &Store) -> logstead::Result<()> {
     let mut reports = store.group("reports").consumer()?;
     reports.subscribe(["orders"])?;
     loop {
-        reports.poll(Duration::from_secs(1))?;
+        // The reports stand for a slow group, which does nothing with its records.
+        reports.poll(Duration::from_secs(1))?.iter().for_each(drop);
         reports.commit()?;
         thread::sleep(Duration::from_secs(1));
     }

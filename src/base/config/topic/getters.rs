@@ -140,7 +140,7 @@ impl TopicConfig {
         Duration::from_millis(self.min_compaction_lag_ms)
     }
 
-    /// Returns the setting of [`TopicConfig::max_compaction_lag`]. `None` means no limit.
+    /// Returns the setting of [`TopicConfig::max_compaction_lag`], or `None` if it is unset or unlimited.
     pub fn get_max_compaction_lag(&self) -> Option<Duration> {
         limit(self.max_compaction_lag_ms)
     }

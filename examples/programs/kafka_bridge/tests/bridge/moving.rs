@@ -35,7 +35,7 @@ fn the_move_of_the_manual_has_no_gap_and_no_repetition() {
     let mut billing = store.group("billing").consumer().unwrap();
     billing.subscribe(["shop"]).unwrap();
     while !billing.is_caught_up().unwrap() {
-        billing.poll(Duration::from_millis(100)).unwrap();
+        billing.poll(Duration::from_millis(100)).unwrap().iter().for_each(drop);
     }
     billing.commit().unwrap();
     write(&store, "shop", 0, "d");
