@@ -570,7 +570,7 @@ fn run(seed: u64, steps: usize) -> Vec<(Route, String)> {
     world.send(false);
     let end = world.partition(&(FIRST.into(), 0)).try_high_watermark().unwrap();
     let reader = |route| {
-        let start = if matches!(route, AssignLatest | Saved | ReadOnly) { end } else { 0 };
+        let start = if route == AssignLatest { end } else { 0 };
         let stored = BTreeMap::from([((FIRST.to_owned(), 0), start)]);
         Reader { route, consumer: None, next: stored.clone(), stored, told: BTreeMap::new() }
     };

@@ -51,7 +51,7 @@ fn a_transaction_that_a_recovery_could_not_read_is_aborted_all_the_same() {
     send(&store, "other", "later");
     let disk = disk.kill();
     let store = with_wrong_bit(&disk, || options(&disk).open("/s").unwrap());
-    assert!(values(&store).ok().is_none_or(|values| values == ["old", "later"]));
+    assert_eq!(values(&store).unwrap(), ["old", "later"]);
     store.close().unwrap();
     assert_eq!(values(&options(&disk).open("/s").unwrap()).unwrap(), ["old", "later"]);
 }

@@ -17,11 +17,6 @@ use crate::base::types::Offset;
 use crate::client::group::{GroupCell, Groups};
 use crate::log::Log;
 
-/// Returns the note of a reader that begins now.
-pub(super) fn compacted_to(log: &Log) -> Offset {
-    log.compaction.rewritten_to().min(log.log_end())
-}
-
 impl Assigned {
     /// Takes the note of a partition that begins at the stored offset of its group.
     pub(super) fn note_if_idle(&mut self, groups: &Groups, cell: &GroupCell) {
@@ -33,7 +28,7 @@ impl Assigned {
     /// Takes the note if the reader begins at `position`. Call it before the read.
     pub(super) fn note_if_beginning(&mut self, log: &Log, position: Offset) {
         if self.compacted_to.is_none() || position <= log.log_start() {
-            self.compacted_to = Some(compacted_to(log));
+            self.compacted_to = Some(log.compacted_end());
         }
     }
 

@@ -301,7 +301,9 @@ fn a_deleted_value_leaves_a_table_with_few_changes_unless_the_program_has_lifted
         for day in 0..40 {
             assert!(day > 29 || has_value(&store, "secret"));
             clock.advance(DAY);
-            (0..3).for_each(|_| drop(store.maintain().unwrap()));
+            for _ in 0..3 {
+                store.maintain().unwrap();
+            }
         }
         assert_eq!(has_value(&store, "secret"), stays);
     }

@@ -29,7 +29,7 @@ fn polling_and_committing() {
     Sweep::on(with_group()).with_optional(6).run(|site| {
         let mut consumer = site.store().group("g").consume(["t"])?;
         while !consumer.is_caught_up()? {
-            consumer.poll(Duration::ZERO)?;
+            consumer.poll(Duration::ZERO)?.iter().for_each(drop);
         }
         consumer.commit()?;
         consumer.close()
