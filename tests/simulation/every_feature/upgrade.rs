@@ -11,7 +11,7 @@ use logstead::testing::{FaultKind, FaultOp, SimDisk};
 
 use super::program::{Files, NOW_MS, Texts, disk_of, files_of, importer, options};
 use super::questions::ask;
-use super::{billing, jobs, policy};
+use super::{billing, jobs, members, policy};
 use crate::common::{sample, telling};
 
 const OF_0CEDBFD: &[u8] = include_bytes!("../../fixtures/every-feature-0cedbfd.tar.zst");
@@ -35,6 +35,8 @@ const OF_43FBD3D9: &[u8] = include_bytes!("../../fixtures/every-feature-43fbd3d9
 const OF_76EEF8A2: &[u8] = include_bytes!("../../fixtures/every-feature-76eef8a2.tar.zst");
 /// Version 0.1.12. It also has what [`billing`], [`jobs`] and [`policy`] have left, in folders with these names.
 const OF_203338B9: &[u8] = include_bytes!("../../fixtures/every-feature-203338b9.tar.zst");
+/// Version 0.2.0. It also has the folders of [`billing`], [`jobs`], [`policy`], [`members`] and [`ages`](super::ages).
+pub(super) const OF_AA24DA0A: &[u8] = include_bytes!("../../fixtures/every-feature-aa24da0a.tar.zst");
 
 /// Returns the files below a folder of an archive.
 fn unpacked(archive: &[u8], folder: &str) -> Files {
@@ -111,13 +113,44 @@ fn stores_of_203338b9_give_the_same_answers() {
 }
 
 #[test]
+fn stores_of_aa24da0a_give_the_same_answers() {
+    check_answers(OF_AA24DA0A);
+}
+
+#[test]
+fn views_snapshots_deadlines_and_tables_of_aa24da0a_continue() {
+    check_program(OF_AA24DA0A, "billing", &billing::DIRS, None, billing::answers, &[]);
+}
+
+#[test]
+fn the_hashed_keys_of_aa24da0a_are_found_again_and_stay_hidden() {
+    for folder in ["billing/closed/", "billing/killed/"] {
+        let disk = disk_of(&unpacked(OF_AA24DA0A, folder));
+        assert_eq!(billing::logins(&disk, || {}).unwrap().0, [1; 4]);
+        assert_eq!(files_with_emails(&disk), Vec::<String>::new());
+    }
+}
+
+#[test]
+fn queues_timers_windows_and_the_archive_of_aa24da0a_continue() {
+    check_program(OF_AA24DA0A, "jobs", &[jobs::DIR], None, jobs::answers, &[]);
+}
+
+#[test]
+fn claims_deadlines_and_returned_letters_of_aa24da0a_continue() {
+    let today = SimDisk::new(7);
+    members::work(&today).unwrap().close().unwrap();
+    check_program(OF_AA24DA0A, "members", &[members::DIR], Some(&today), members::answers, &[]);
+}
+
+#[test]
 fn views_snapshots_deadlines_and_tables_of_203338b9_continue() {
     let today = SimDisk::new(7);
     billing::work(&today).unwrap().close().unwrap();
     // The totals of 0.1.12 include the erased and the forgotten customer, and keep their rows. Today's leave them out.
     let totals = ["plain", "plain, after the deadlines", "encrypted"]
         .map(|name| (format!("{name}: row all of total"), "Some(3033)"));
-    check_program("billing", &billing::DIRS, &today, billing::answers, &totals);
+    check_program(OF_203338B9, "billing", &billing::DIRS, Some(&today), billing::answers, &totals);
 }
 
 /// Returns the files that have an email address, apart from those of the event store that is not encrypted.
@@ -164,28 +197,25 @@ fn queues_timers_windows_and_the_archive_of_203338b9_continue() {
     for run in 0..2 {
         jobs::work(&today, run).unwrap().close().unwrap();
     }
-    check_program("jobs", &[jobs::DIR], &today, jobs::answers, &[]);
+    check_program(OF_203338B9, "jobs", &[jobs::DIR], Some(&today), jobs::answers, &[]);
 }
 
-/// Checks that the stores of a program give the recorded answers: the closed and the killed ones of 0.1.12, and those
-/// that it has left on the disk `today`. These differ in the answers `corrected`.
+/// Checks that the stores of a program give the recorded answers: the closed and the killed ones of an archive, and
+/// those that it has left on the disk `today`. These differ in the answers `corrected`.
 fn check_program(
+    archive: &[u8],
     name: &str,
     dirs: &[&str],
-    today: &SimDisk,
+    today: Option<&SimDisk>,
     answers: fn(&SimDisk) -> logstead::Result<Texts>,
     corrected: &[(String, &str)],
 ) {
-    let recorded = unpacked(OF_203338B9, name).remove("/answers.txt").unwrap();
+    let recorded = unpacked(archive, name).remove("/answers.txt").unwrap();
     let recorded = String::from_utf8(recorded).unwrap();
     let recorded = recorded.lines().map(|line| line.split_once('\t').unwrap());
     let recorded = Texts::from_iter(recorded.map(|(question, answer)| (question.into(), answer.into())));
-    let stores = [
-        ("closed", unpacked(OF_203338B9, &format!("{name}/closed/"))),
-        ("killed", unpacked(OF_203338B9, &format!("{name}/killed/"))),
-        ("today", files_of(today, "/home")),
-    ];
-    for (state, files) in stores {
+    let stores = ["closed", "killed"].map(|state| (state, unpacked(archive, &format!("{name}/{state}/"))));
+    for (state, files) in stores.into_iter().chain(today.map(|disk| ("today", files_of(disk, "/home")))) {
         let disk = disk_of(&files);
         let mut expected = recorded.clone();
         if state == "today" {
@@ -202,11 +232,13 @@ fn check_program(
 
 /// The plain program does not call `Timers::repeat`, so it gets one more run of the timer.
 #[test]
-fn the_failing_record_and_the_repeating_timer_of_203338b9_continue() {
-    let (files, handled, reports) = policy::run_plainly(&unpacked(OF_203338B9, "policy/"), 2);
-    assert_eq!((handled, reports), (vec![0], 2));
-    let (_, reports) = policy::run_as_service(&files, 5);
-    assert_eq!(reports, 3);
+fn the_failing_record_and_the_repeating_timer_of_203338b9_and_aa24da0a_continue() {
+    for archive in [OF_203338B9, OF_AA24DA0A] {
+        let (files, handled, reports) = policy::run_plainly(&unpacked(archive, "policy/"), 2);
+        assert_eq!((handled, reports), (vec![0], 2));
+        let (_, reports) = policy::run_as_service(&files, 5);
+        assert_eq!(reports, 3);
+    }
 }
 
 /// A power cut has left one of three records that the group had read. While the offsets were unreadable, the program
