@@ -87,7 +87,7 @@ fn compact(dir: &Path, settings: &Value) {
     let clock = ManualClock::new(settings["now"].as_u64().unwrap());
     let options = Store::options().maintenance(logstead::admin::Maintenance::Manual).clock(clock);
     let store = options.open(dir).unwrap();
-    // A broker's directory has no `logstead-clock`, so tombstones and markers would stay for another day.
+    // A broker's directory has no `logstead-clock`, so tombstones and markers could stay for longer.
     store.trust_clock();
     let mut partitions = 0;
     for name in store.topic_names() {

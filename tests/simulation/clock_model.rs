@@ -1,7 +1,8 @@
-//! Runs a store on a machine whose wall clock is wrong at a boot, jumps, and is corrected in steps. The model knows the
-//! real time of each write, and checks both sides: no record goes early, and all go in the end.
+//! Runs a store on machines that are mostly off, paused, moved, without a battery, or have a wrong clock. The model
+//! knows the real time of each write, and checks both sides of the clock's promise:
 //!
-//! The clock is wrong by more than a day, because a smaller error is accepted sooner, and for less than a day.
+//! - No record goes early.
+//! - With a right clock, each goes within the retention, the span of its segment, and the longest gap since its write.
 
 use std::time::Duration;
 
@@ -20,8 +21,13 @@ const DAY_MS: i64 = 24 * HOUR_MS;
 /// How far the wall clock may differ from the steady one before the store notices it.
 const TOLERANCE_MS: i64 = 300_000;
 
-/// In these rare stories the file is lost while the clock is ahead, and the clock is soon wrong again.
-const SEEDS_WITH_LOST_FILE: [u64; 6] = [1005, 1012, 1060, 1180, 1613, 1784];
+/// A gap can begin this much earlier, because the store does not save each reading of its clock.
+const UNSAVED_MS: i64 = HOUR_MS;
+
+struct Write {
+    real_ms: i64,
+    longest_gap_ms: i64,
+}
 
 struct Machine {
     random: Random,
@@ -30,10 +36,9 @@ struct Machine {
     store: Store,
     real_ms: i64,
     retention_ms: i64,
-    /// The real time at which each record was written.
-    written: Vec<i64>,
-    /// What the clock showed at each write, boot and jump. A segment can have any of these times.
-    shown: Vec<i64>,
+    writes: Vec<Write>,
+    /// Whether a deletion has to be on time.
+    is_punctual: bool,
     story: Vec<String>,
 }
 
@@ -41,10 +46,9 @@ fn millis(ms: i64) -> Duration {
     Duration::from_millis(ms as u64)
 }
 
-/// Starts a machine, whose steady clock begins at zero.
-fn boot(disk: &SimDisk, wall_ms: i64) -> (ManualClock, Store) {
-    let clock = ManualClock::new(0);
-    clock.jump(wall_ms);
+fn open(disk: &SimDisk, wall_ms: i64, uptime_ms: i64) -> (ManualClock, Store) {
+    let clock = ManualClock::new(uptime_ms as u64);
+    clock.jump(wall_ms - uptime_ms);
     disk.set_time_ms(wall_ms);
     let store = manual(&clock).disk(disk).open(DIR).unwrap();
     (clock, store)
@@ -54,12 +58,13 @@ impl Machine {
     fn new(seed: u64) -> Machine {
         let mut random = Random(seed);
         let disk = SimDisk::new(seed);
-        let (clock, store) = boot(&disk, START_MS);
+        let (clock, store) = open(&disk, START_MS, 0);
         let retention_ms = (1 + random.below(5) as i64) * DAY_MS;
         let policy = if random.one_in(3) { CleanupPolicy::COMPACT_DELETE } else { CleanupPolicy::DELETE };
         let config = TopicConfig::default().retention(millis(retention_ms)).cleanup_policy(policy);
         store.create_topic("t", config).unwrap();
         let story = vec![format!("seed {seed}, retention {retention_ms} ms, {policy}")];
+        let writes = Vec::new();
         Machine {
             random,
             disk,
@@ -67,17 +72,20 @@ impl Machine {
             store,
             real_ms: START_MS,
             retention_ms,
-            written: Vec::new(),
-            shown: Vec::new(),
+            writes,
+            is_punctual: true,
             story,
         }
     }
 
     fn tell(&mut self, what: &str) {
-        self.shown.push(self.clock.now_ms());
         let hours = |ms: i64| ms as f64 / HOUR_MS as f64;
-        let (real, error) = (hours(self.real_ms - START_MS), hours(self.clock.now_ms() - self.real_ms));
+        let (real, error) = (hours(self.real_ms - START_MS), hours(self.error_ms()));
         self.story.push(format!("hour {real:.2}, wrong by {error:.2}: {what}"));
+    }
+
+    fn error_ms(&self) -> i64 {
+        self.clock.now_ms() - self.real_ms
     }
 
     fn partition(&self) -> Partition {
@@ -89,23 +97,30 @@ impl Machine {
     }
 
     fn write(&mut self) {
-        let key = self.written.len().to_string();
+        let key = self.writes.len().to_string();
         let mut record = Record::to("t").key(&key).value("v");
         if self.random.one_in(3) {
             record = record.timestamp_ms(START_MS - 400 * DAY_MS);
         }
         self.partition().append([record], None, Acks::All).unwrap();
         self.tell(&format!("offset {key} is written"));
-        self.written.push(self.real_ms);
+        self.writes.push(Write { real_ms: self.real_ms, longest_gap_ms: 0 });
     }
 
     fn clean(&mut self) {
         self.store.maintain().unwrap();
         self.store.run_retention_now().unwrap();
-        let Some(last_deleted) = self.start().checked_sub(1) else { return };
-        let age_ms = self.real_ms - self.written[last_deleted];
-        let story = self.story.join("\n");
-        assert!(age_ms >= self.retention_ms - TOLERANCE_MS, "{story}\n{last_deleted} went after {age_ms} ms");
+        let start = self.start();
+        let story = || format!("{}\nhour {}", self.story.join("\n"), (self.real_ms - START_MS) / HOUR_MS);
+        if let Some(deleted) = self.writes[..start].last() {
+            let age_ms = self.real_ms - deleted.real_ms;
+            assert!(age_ms >= self.retention_ms - TOLERANCE_MS, "{}: all below {start} are gone", story());
+        }
+        if let Some(kept) = self.writes.get(start).filter(|_| self.is_punctual && self.error_ms() == 0) {
+            let span_ms = self.retention_ms / 4;
+            let longest_ms = self.retention_ms + span_ms + kept.longest_gap_ms + UNSAVED_MS + TOLERANCE_MS;
+            assert!(self.real_ms - kept.real_ms <= longest_ms, "{}: {start} is still there", story());
+        }
     }
 
     fn pass(&mut self, ms: i64) {
@@ -114,89 +129,151 @@ impl Machine {
         self.disk.set_time_ms(self.clock.now_ms());
     }
 
-    fn work(&mut self, hours: u64) {
-        for _ in 0..hours {
+    /// Writes and cleans up to `most` times, with `pause_ms` after each.
+    fn work(&mut self, most: u64, pause_ms: i64) {
+        for _ in 0..=self.random.below(most) {
             if self.random.one_in(2) {
                 self.write();
             }
             self.clean();
-            self.pass(HOUR_MS);
+            self.pass(pause_ms);
         }
+        self.clean();
     }
 
     fn set_error(&mut self, error_ms: i64) {
-        self.clock.jump(self.real_ms + error_ms - self.clock.now_ms());
+        self.clock.jump(error_ms - self.error_ms());
         self.pass(0);
         self.tell("the clock is set");
     }
 
-    /// Ends the program by a close or a kill, and boots again after `downtime_ms`.
-    fn reboot(&mut self, downtime_ms: i64, error_ms: i64, may_lose_file: bool) {
+    /// Lets a night or some days pass, which no clock of the machine measures.
+    fn rest(&mut self) {
+        let most_ms = if self.random.one_in(8) { 9 * DAY_MS } else { DAY_MS };
+        let gap_ms = HOUR_MS + self.random.below(most_ms as u64) as i64;
+        self.real_ms += gap_ms;
+        for write in &mut self.writes {
+            write.longest_gap_ms = write.longest_gap_ms.max(gap_ms);
+        }
+    }
+
+    /// Ends the program by a close or a kill.
+    fn stop(&mut self) {
         // The store knows only the changes of the clock that it has seen.
         self.clean();
         if self.random.one_in(2) {
             self.store.clone().close().unwrap();
         }
         self.disk = self.disk.kill();
-        let harm = self.random.below(if may_lose_file { 4 } else { 1 });
-        match harm {
+    }
+
+    fn begin(&mut self, error_ms: i64, uptime_ms: i64) {
+        (self.clock, self.store) = open(&self.disk, self.real_ms + error_ms, uptime_ms);
+        self.tell("the store is opened");
+        self.clean();
+    }
+
+    /// Changes the error of the clock, by a jump or with a move. The file of the clock may get lost with the move.
+    fn change_error(&mut self, error_ms: i64, may_lose_file: bool) {
+        if self.random.one_in(2) {
+            return self.set_error(error_ms);
+        }
+        self.stop();
+        match self.random.below(if may_lose_file { 4 } else { 1 }) {
             1 => self.disk.delete_file(CLOCK_FILE).unwrap(),
             2 => self.disk.rot(CLOCK_FILE, 20, 1).unwrap(),
             _ => {}
         }
-        self.real_ms += downtime_ms;
-        (self.clock, self.store) = boot(&self.disk, self.real_ms + error_ms);
-        self.tell(if matches!(harm, 1 | 2) { "a boot without the file" } else { "a boot" });
-        self.clean();
+        self.rest();
+        let uptime_ms = self.random.below(2) as i64 * 1_000 * DAY_MS;
+        self.begin(error_ms, uptime_ms);
     }
+}
 
-    /// The clock is wrong for up to 18 hours, from a boot or a jump on, and is corrected in up to three steps.
-    fn have_wrong_clock(&mut self) {
-        let days = [-20_000, -900, -30, -6, 6, 30, 900];
-        let error_ms = days[self.random.below(days.len() as u64) as usize] * DAY_MS;
-        let steps = 1 + self.random.below(3) as i64;
-        for step in (0..=steps).rev() {
-            if self.random.one_in(2) {
-                // Where the file is lost, the store cannot know that a clock is behind.
-                self.reboot(60_000, error_ms * step / steps, error_ms > 0 && step == steps);
-            } else {
-                self.set_error(error_ms * step / steps);
-            }
-            let hours = 1 + self.random.below(5);
-            self.work(hours);
-        }
+/// Runs a story on several machines, each of which must have deleted something.
+fn for_each_machine(story: impl Fn(&mut Machine)) {
+    for case in 0..cases(4, 200) as u64 {
+        let mut machine = Machine::new(seed() * 1_000 + case);
+        machine.write();
+        story(&mut machine);
+        assert!(machine.start() > 0, "{}", machine.story.join("\n"));
     }
 }
 
 #[test]
-fn no_record_goes_early_and_all_go_in_the_end_whatever_the_clock_does() {
-    let random_seeds = (0..cases(12, 400) as u64).map(|case| seed() * 1_000 + case);
-    for seed in random_seeds.chain(SEEDS_WITH_LOST_FILE) {
-        let mut machine = Machine::new(seed);
-        for _ in 0..4 {
-            let hours = 1 + machine.random.below(30);
-            machine.work(hours);
-            if machine.random.one_in(3) {
-                let downtime_ms = machine.random.below(3 * DAY_MS as u64) as i64;
-                machine.reboot(downtime_ms, 0, true);
-                machine.work(25);
+fn a_machine_that_is_mostly_off_deletes_on_time() {
+    for_each_machine(|machine| {
+        for _ in 0..30 {
+            machine.work(4, HOUR_MS / 4);
+            machine.stop();
+            machine.rest();
+            machine.begin(0, 0);
+        }
+    });
+}
+
+#[test]
+fn a_machine_that_is_mostly_paused_deletes_on_time() {
+    for_each_machine(|machine| {
+        for _ in 0..30 {
+            machine.work(4, HOUR_MS);
+            machine.rest();
+            machine.set_error(0);
+        }
+    });
+}
+
+#[test]
+fn a_store_that_moves_between_hosts_with_any_uptime_deletes_on_time() {
+    for_each_machine(|machine| {
+        for _ in 0..15 {
+            machine.work(8, 4 * HOUR_MS);
+            machine.stop();
+            if machine.random.one_in(2) {
+                machine.rest();
             }
-            machine.have_wrong_clock();
+            let uptime_ms = machine.random.below(400) as i64 * DAY_MS / 2;
+            machine.begin(0, uptime_ms);
         }
-        // A doubt lasts a day, and a segment is written for a quarter of the retention.
-        let longest_ms = DAY_MS + machine.retention_ms * 5 / 4;
-        let mut end_ms = machine.real_ms + longest_ms;
-        // A time from the future counts if the clock reaches it while the segment is still there.
-        machine.shown.sort_unstable();
-        for shown_ms in &machine.shown {
-            if *shown_ms <= end_ms + HOUR_MS {
-                end_ms = end_ms.max(shown_ms + longest_ms);
+    });
+}
+
+#[test]
+fn a_machine_without_a_battery_deletes_on_time() {
+    for_each_machine(|machine| {
+        let boot_ms = if machine.random.one_in(2) { 20_000 } else { START_MS - 200 * DAY_MS };
+        for _ in 0..30 {
+            machine.stop();
+            machine.rest();
+            machine.begin(boot_ms - machine.real_ms, 0);
+            machine.work(2, 10_000);
+            machine.set_error(0);
+            machine.write();
+            machine.work(4, HOUR_MS);
+        }
+    });
+}
+
+#[test]
+fn one_error_of_the_clock_deletes_nothing_early_and_all_goes_after_its_correction() {
+    const ERRORS_IN_HOURS: [i64; 9] = [-480_000, -21_600, -720, -48, -3, 3, 48, 720, 21_600];
+    for_each_machine(|machine| {
+        machine.is_punctual = false;
+        let mut errors = ERRORS_IN_HOURS.to_vec();
+        for _ in 0..3 {
+            machine.work(12, 6 * HOUR_MS);
+            let error_ms = errors.remove(machine.random.below(errors.len() as u64) as usize) * HOUR_MS;
+            machine.change_error(error_ms, true);
+            machine.work(12, 6 * HOUR_MS);
+            machine.change_error(0, false);
+            machine.work(4, 6 * HOUR_MS);
+            // A time from the future counts once more if the clock reaches it while its segment is still there.
+            let end_ms = machine.real_ms + 2 * machine.retention_ms + 3 * DAY_MS;
+            while machine.start() < machine.writes.len() {
+                assert!(machine.real_ms < end_ms, "{}", machine.story.join("\n"));
+                machine.pass(DAY_MS / 2);
+                machine.clean();
             }
         }
-        while machine.real_ms <= end_ms && machine.start() < machine.written.len() {
-            machine.pass(3 * HOUR_MS);
-            machine.clean();
-        }
-        assert_eq!(machine.start(), machine.written.len(), "{}", machine.story.join("\n"));
-    }
+    });
 }

@@ -46,12 +46,13 @@ impl Timers {
     /// Call it at each start. Runs that were missed meanwhile become one, which is sent at once.
     ///
     /// An ordinary timer with this id waits for the next run, and the transaction that fires it sets the next one. It
-    /// is also set again if it is missing, corrupt, or more than a period away. So if the clock is set back to before a
-    /// run that has fired, that run can come again.
+    /// is also set again if it is missing, corrupt, or more than two periods away. So a run comes again only if the
+    /// clock is set back by more than a period.
     ///
-    /// A further call replaces the period and the record. [`Timers::send_at`] replaces only the next run, and only with
-    /// a time that is at most a period away. A later one is discarded, so cancel first. [`Timers::cancel`] ends the
-    /// repetition. A program that no longer calls this gets one more run, unless it cancels the timer.
+    /// A further call replaces the period and the record, and keeps the next run unless it is that far away.
+    /// [`Timers::send_at`] replaces only the next run, with the same limit. A later time is discarded, so cancel first.
+    /// [`Timers::cancel`] ends the repetition. A program that no longer calls this gets one more run, unless it cancels
+    /// the timer.
     ///
     /// ```
     /// use std::time::Duration;

@@ -26,8 +26,8 @@ pub struct RetentionReport {
     pub retention_bytes: Option<u64>,
     /// The current time with which ages were calculated, in milliseconds since 1970.
     pub now_ms: i64,
-    /// How far the wall clock has jumped ahead since the store was opened, while the store doubts that. The jump adds
-    /// to no age then. See [`Store::trust_clock`].
+    /// How far the wall clock has jumped ahead, if it did so in this run and within the last day. Ages leave out the
+    /// longest such gap. See [`Store::trust_clock`].
     pub clock_ahead: Duration,
     /// The partitions, sorted by number.
     pub partitions: Vec<PartitionRetention>,

@@ -64,33 +64,81 @@ fn with_record() -> SimDisk {
 }
 
 #[test]
-fn a_clock_that_is_ahead_at_a_boot_deletes_nothing_for_a_day_unless_it_is_trusted() {
+fn a_gap_before_a_boot_adds_to_no_age_unless_it_is_trusted() {
     let run = Run::on_day(&with_record(), 365);
-    assert_eq!([run.start_after(DAY / 2), run.start_after(DAY / 2)], [0, 1]);
+    assert_eq!([run.start_after(7 * DAY), run.start_after(DAY / 24)], [0, 1]);
     let run = Run::on_day(&with_record(), 365);
     run.store.trust_clock();
     assert_eq!(run.start_after(Duration::ZERO), 1);
 }
 
 #[test]
-fn a_lost_or_corrupt_file_makes_the_deletion_late_by_a_day() {
-    let harms: [fn(&SimDisk); 3] =
-        [|_| (), |disk| disk.delete_file(FILE).unwrap(), |disk| disk.rot(FILE, 25, 1).unwrap()];
-    for (harm, start) in harms.into_iter().zip([1, 0, 0]) {
-        let disk = with_record();
-        Run::on_day(&disk, 10).close();
+fn without_the_file_the_gap_begins_at_the_last_change_of_the_store() {
+    let harms: [fn(&SimDisk); 2] =
+        [|disk| disk.delete_file(FILE).unwrap(), |disk| disk.rot(FILE, 25, 1).unwrap()];
+    for harm in harms {
+        let run = Run::on_day(&with_record(), 0);
+        run.start_after(5 * DAY);
+        let disk = run.disk.clone();
+        run.append().close();
         harm(&disk);
         assert!(Store::options().disk(&disk).verify("/s").unwrap().is_sound());
-        let run = Run::on_day(&disk, 11);
-        assert_eq!([run.start_after(Duration::ZERO), run.start_after(DAY)], [start, 1]);
+        let run = Run::on_day(&disk, 365);
+        assert_eq!([run.start_after(DAY), run.start_after(2 * DAY)], [0, 1]);
     }
+}
+
+#[test]
+fn a_read_only_store_leaves_out_the_same_gap() {
+    let disk = with_record();
+    let run = Run::on_day(&disk, 365);
+    run.start_after(2 * DAY);
+    let reader = Store::options().disk(&disk).clock(run.clock.clone()).open_read_only("/s").unwrap();
+    let report = reader.explain_retention("t").unwrap();
+    assert_eq!(report.partitions[0].segments[0].aged_ms, Some(NOW_MS + 365 * DAY_MS));
+}
+
+#[test]
+fn a_short_step_back_and_its_correction_make_no_record_as_old_as_the_run() {
+    let run = Run::on_day(&SimDisk::new(1), 0);
+    run.start_after(100 * DAY);
+    for step_ms in [-600_000, 600_000] {
+        run.clock.jump(step_ms);
+        run.start_after(Duration::from_secs(60));
+    }
+    let run = run.append();
+    assert_eq!([run.start_after(6 * DAY), run.start_after(2 * DAY)], [0, 1]);
+}
+
+#[test]
+fn offsets_of_a_group_expire_on_a_machine_that_boots_with_the_same_date() {
+    let disk = SimDisk::new(1);
+    let days_with_offset = (0..12).filter(|day| {
+        let clock = ManualClock::new(0);
+        clock.jump(NOW_MS - 200 * DAY_MS);
+        let options = Store::options().disk(&disk).clock(clock.clone()).maintenance(Maintenance::Manual);
+        let store = options.offsets_retention(7 * DAY).open("/s").unwrap();
+        store.open_topic("t", TopicConfig::keep_all()).unwrap();
+        for step_ms in [0, (200 + day) * DAY_MS] {
+            clock.jump(step_ms);
+            clock.advance(DAY / 24);
+            store.maintain().unwrap();
+        }
+        if *day == 0 {
+            store.group("g").commit_offsets([("t", 0, 0)]).unwrap();
+        }
+        let has_offset = !store.group("g").committed().unwrap().is_empty();
+        store.close().unwrap();
+        has_offset
+    });
+    assert_eq!(days_with_offset.count(), 8);
 }
 
 #[test]
 fn short_runs_delete_although_each_ends_with_a_power_cut() {
     let mut disk = with_record();
     disk.delete_file(FILE).unwrap();
-    for (day, start) in [(10, 0), (11, 1)] {
+    for (day, start) in [(10, 0), (18, 1)] {
         let run = Run::on_day(&disk, day);
         assert_eq!(run.start_after(Duration::ZERO), start);
         disk = disk.crash(day as u64);
@@ -112,7 +160,7 @@ fn short_runs_free_a_disk_that_was_full_before_the_store_had_the_file() {
     run.close();
     disk.delete_file(FILE).unwrap();
     disk.set_capacity(Some(disk.used_bytes()));
-    for (day, start) in [(10, 0), (11, 1)] {
+    for (day, start) in [(10, 0), (18, 1)] {
         let run = Run::on_day(&disk, day);
         assert_eq!(run.start_after(Duration::ZERO), start);
         run.close();
@@ -126,11 +174,12 @@ fn records_from_before_the_clock_was_set_keep_their_age_in_later_runs() {
     run.clock.jump(100 * DAY_MS);
     run.close();
     let run = Run::on_day(&disk, 0);
+    run.store.trust_clock();
     assert_eq!([run.start_after(6 * DAY), run.start_after(2 * DAY)], [0, 1]);
 }
 
 #[test]
-fn a_checkpoint_that_is_opened_long_after_keeps_its_records_for_a_day() {
+fn a_checkpoint_that_is_opened_long_after_keeps_its_records_for_their_retention() {
     let disk = with_record();
     Run::on_day(&disk, 0).store.checkpoint("/copy").unwrap();
     let clock = ManualClock::new((NOW_MS + 100 * DAY_MS) as u64);
@@ -140,6 +189,7 @@ fn a_checkpoint_that_is_opened_long_after_keeps_its_records_for_a_day() {
         .maintenance(Maintenance::Manual)
         .open("/copy")
         .unwrap();
+    clock.advance(7 * DAY);
     assert_eq!(copy.run_retention_now().unwrap().segments, 0);
     clock.advance(DAY);
     assert_eq!(copy.run_retention_now().unwrap().segments, 1);

@@ -451,7 +451,7 @@ fn a_wall_clock_that_jumps_forward_deletes_nothing() {
 }
 
 #[test]
-fn a_jump_makes_the_records_of_earlier_runs_old_once_the_program_trusts_it_or_a_day_has_passed() {
+fn a_jump_makes_the_records_of_earlier_runs_old_only_if_the_program_trusts_it() {
     for says_so in [true, false] {
         let bench = Bench::new();
         append(
@@ -466,8 +466,9 @@ fn a_jump_makes_the_records_of_earlier_runs_old_once_the_program_trusts_it_or_a_
             bench.store.trust_clock();
         } else {
             bench = bench.reopened();
+            bench.advance(2 * DAY);
             assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
-            bench.advance(DAY);
+            bench.advance(1);
         }
         assert_eq!(bench.store.run_retention_now().unwrap().segments, 3);
     }

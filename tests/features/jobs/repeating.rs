@@ -100,6 +100,20 @@ fn the_timer_goes_on_after_the_clock_was_corrected() {
 }
 
 #[test]
+fn a_step_back_of_less_than_a_period_repeats_no_run() {
+    for back_ms in [2_000, HOUR_MS] {
+        let world = World::new();
+        let timers = start(&world, "1");
+        pass(&world, HOUR);
+        world.clock.jump(-back_ms);
+        pass(&world, Duration::ZERO);
+        start(&world, "2");
+        pass(&world, Duration::from_millis(back_ms as u64));
+        assert_eq!((world.numbers("t"), due_ms(&timers)), (vec![1], world.at(HOUR_MS)));
+    }
+}
+
+#[test]
 fn a_timer_that_is_damaged_while_the_program_runs_is_set_again_and_loses_no_run() {
     let world = World::new();
     let timers = start(&world, "1");

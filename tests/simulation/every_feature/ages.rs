@@ -89,15 +89,14 @@ fn check_each(check: impl Fn(Run)) {
 fn the_upgrade_from_aa24da0a_deletes_no_record_early_and_all_in_the_end() {
     check_each(|run| {
         let mut real_ms = LEFT_MS;
-        for step_ms in [0, DAY_MS / 2] {
+        for step_ms in [0].into_iter().chain([DAY_MS / 2; 13]) {
             run.pass(step_ms);
             real_ms += step_ms;
             let offsets = run.offsets("readings");
             let mut young = (0..=10).filter(|day| real_ms - (FIRST_DAY_MS + day * DAY_MS) <= RETENTION_MS);
             assert!(young.all(|day| offsets.contains(&day)), "{offsets:?} after {} ms", real_ms - LEFT_MS);
         }
-        run.pass(RETENTION_MS);
-        run.pass(RETENTION_MS + DAY_MS);
+        run.pass(DAY_MS / 2 + RETENTION_MS / 4);
         assert_eq!(run.offsets("readings"), [0; 0]);
     });
 }
