@@ -36,6 +36,8 @@ struct Machine {
     store: Store,
     real_ms: i64,
     retention_ms: i64,
+    /// How far the writes of one segment can be apart.
+    span_ms: i64,
     writes: Vec<Write>,
     /// Whether a deletion has to be on time.
     is_punctual: bool,
@@ -64,7 +66,8 @@ impl Machine {
         let config = TopicConfig::default().retention(millis(retention_ms)).cleanup_policy(policy);
         store.create_topic("t", config).unwrap();
         let story = vec![format!("seed {seed}, retention {retention_ms} ms, {policy}")];
-        let writes = Vec::new();
+        // A compaction merges the segments whose last writes are within one span.
+        let span_ms = retention_ms / if policy == CleanupPolicy::DELETE { 4 } else { 2 };
         Machine {
             random,
             disk,
@@ -72,7 +75,8 @@ impl Machine {
             store,
             real_ms: START_MS,
             retention_ms,
-            writes,
+            span_ms,
+            writes: Vec::new(),
             is_punctual: true,
             story,
         }
@@ -117,8 +121,8 @@ impl Machine {
             assert!(age_ms >= self.retention_ms - TOLERANCE_MS, "{}: all below {start} are gone", story());
         }
         if let Some(kept) = self.writes.get(start).filter(|_| self.is_punctual && self.error_ms() == 0) {
-            let span_ms = self.retention_ms / 4;
-            let longest_ms = self.retention_ms + span_ms + kept.longest_gap_ms + UNSAVED_MS + TOLERANCE_MS;
+            let longest_ms =
+                self.retention_ms + self.span_ms + kept.longest_gap_ms + UNSAVED_MS + TOLERANCE_MS;
             assert!(self.real_ms - kept.real_ms <= longest_ms, "{}: {start} is still there", story());
         }
     }
@@ -192,8 +196,9 @@ impl Machine {
 
 /// Runs a story on several machines, each of which must have deleted something.
 fn for_each_machine(story: impl Fn(&mut Machine)) {
-    for case in 0..cases(4, 200) as u64 {
-        let mut machine = Machine::new(seed() * 1_000 + case);
+    let first_seed = seed() * 1_000;
+    for case in 0..cases(12, 200) as u64 {
+        let mut machine = Machine::new(first_seed + case);
         machine.write();
         story(&mut machine);
         assert!(machine.start() > 0, "{}", machine.story.join("\n"));

@@ -30,8 +30,8 @@ const SAVE_INTERVAL_MS: i64 = 3_600_000;
 /// How far a clock can have run beyond its saved reading before the program was killed.
 const UNSAVED_MS: i64 = 2 * SAVE_INTERVAL_MS;
 
-/// For how long a jump within a run is reported.
-const REPORTED_MS: i64 = 86_400_000;
+/// For how long a step of the clock is recent.
+const RECENT_MS: i64 = 86_400_000;
 
 /// How many general gaps are kept, and how many limited ones.
 const GAPS_MAX: usize = 16;
@@ -92,6 +92,10 @@ impl Gap {
         Gap { times: Times::ALL, len_ms: end_ms.saturating_sub(from_ms), end_ms }
     }
 
+    fn applied_to(&self, ms: i64) -> i64 {
+        ms.saturating_add(self.len_ms).min(self.end_ms).max(ms)
+    }
+
     fn is_limited(&self) -> bool {
         self.times != Times::ALL
     }
@@ -124,6 +128,9 @@ struct Behind {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct CheckedTime {
     pub(crate) now_ms: i64,
+    /// The time for a deadline that cannot be written again: `now_ms`, or the time from which the clock has recently
+    /// fallen. A machine without a battery would begin the wait anew at each boot otherwise.
+    pub(crate) latest_ms: i64,
     /// The length of a recent jump within this run.
     pub(crate) ahead_ms: u64,
     gaps: [Gap; 2 * GAPS_MAX],
@@ -133,7 +140,7 @@ pub(crate) struct CheckedTime {
 impl CheckedTime {
     /// Returns a time for decisions that delete nothing.
     pub(crate) fn trusted(now_ms: i64) -> CheckedTime {
-        CheckedTime { now_ms, ..CheckedTime::default() }
+        CheckedTime { now_ms, latest_ms: now_ms, ..CheckedTime::default() }
     }
 
     fn gaps_after(&self, ms: i64) -> impl Iterator<Item = &Gap> {
@@ -142,7 +149,7 @@ impl CheckedTime {
 
     /// Returns the time from which the age of something counts that the wall clock has dated `ms`. It is never earlier.
     pub(crate) fn counted_from(&self, ms: i64) -> i64 {
-        self.gaps_after(ms).map(|gap| ms.saturating_add(gap.len_ms).min(gap.end_ms)).fold(ms, i64::max)
+        self.gaps_after(ms).map(|gap| gap.applied_to(ms)).max().unwrap_or(ms)
     }
 
     /// Returns when a deadline passes that was set `length_ms` before `at_ms`.
@@ -177,6 +184,17 @@ impl CheckedTime {
         let is_too_late = self.now_ms >= FIRST_STORES_MS && self.is_future(timestamp_ms);
         let ms = if is_too_late { self.fallback_from(timestamp_ms)? } else { timestamp_ms };
         (!self.is_too_early(ms)).then(|| self.now_ms.saturating_sub(self.counted_from(ms)))
+    }
+
+    /// Returns the value by which the time of a commit must be replaced, or `None` if it can stay. It must if it has no
+    /// age, or if a clock that was behind has given it: that clock can show it again, and so keep it young for ever.
+    pub(crate) fn corrected(&self, ms: i64) -> Option<i64> {
+        if self.age_ms(ms).is_none() {
+            return Some(self.now_ms);
+        }
+        let general_gaps = self.gaps_after(ms).filter(|gap| !gap.is_limited());
+        let usual_ms = general_gaps.map(|gap| gap.applied_to(ms)).max().unwrap_or(ms);
+        Some(self.counted_from(ms)).filter(|counted_ms| *counted_ms > usual_ms)
     }
 
     /// Returns how long it is until a time.
@@ -276,7 +294,9 @@ impl History {
         if let Some(fall) = self.fallen.filter(|_| self.behind.is_some()) {
             History::end_gaps_by(&mut gaps, fall.to_ms);
         }
-        CheckedTime { now_ms, ahead_ms: 0, gaps, fallen: self.fallen }
+        let is_recent = |behind: &Behind| now_ms.saturating_sub(behind.shown.first_ms) < RECENT_MS;
+        let latest_ms = self.behind_at(now_ms).filter(is_recent).map_or(now_ms, |behind| behind.from_ms);
+        CheckedTime { now_ms, latest_ms, ahead_ms: 0, gaps, fallen: self.fallen }
     }
 
     fn to_text(&self) -> String {
@@ -424,7 +444,7 @@ impl CheckedClock {
         if now.steady_ms >= state.history.latest.steady_ms {
             state.note(now);
         }
-        let recent_jump = state.jump.filter(|jump| now.wall_ms.saturating_sub(jump.end_ms) < REPORTED_MS);
+        let recent_jump = state.jump.filter(|jump| now.wall_ms.saturating_sub(jump.end_ms) < RECENT_MS);
         let ahead_ms = recent_jump.map_or(0, |jump| jump.len_ms.unsigned_abs());
         CheckedTime { ahead_ms, ..state.history.time(now.wall_ms) }
     }

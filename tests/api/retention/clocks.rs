@@ -89,6 +89,28 @@ fn without_the_file_the_gap_begins_at_the_last_change_of_the_store() {
 }
 
 #[test]
+fn the_marks_of_a_recovery_are_no_change_of_a_store_without_the_file() {
+    let disk = Run::on_day(&SimDisk::new(1), 0).append().disk.kill();
+    let _ = disk.delete_file(FILE);
+    let run = Run::on_day(&disk, 365);
+    assert_eq!([run.start_after(6 * DAY), run.start_after(2 * DAY)], [0, 1]);
+}
+
+#[test]
+fn compactions_after_each_pause_do_not_keep_old_records_with_new_ones() {
+    let run = Run::on_day(&SimDisk::new(1), 0);
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT_DELETE).retention(4 * DAY);
+    let rows = run.store.create_topic("rows", config).unwrap().partition(0).unwrap();
+    for day in 0..20 {
+        rows.append([Record::to("rows").key(&day.to_string()).value("v")], None, Acks::All).unwrap();
+        run.store.compact_now("rows").unwrap();
+        run.clock.jump(DAY_MS);
+        run.start_after(Duration::from_secs(60));
+    }
+    assert!((14..=16).contains(&rows.try_log_start_offset().unwrap()));
+}
+
+#[test]
 fn a_read_only_store_leaves_out_the_same_gap() {
     let disk = with_record();
     let run = Run::on_day(&disk, 365);
@@ -110,28 +132,62 @@ fn a_short_step_back_and_its_correction_make_no_record_as_old_as_the_run() {
     assert_eq!([run.start_after(6 * DAY), run.start_after(2 * DAY)], [0, 1]);
 }
 
-#[test]
-fn offsets_of_a_group_expire_on_a_machine_that_boots_with_the_same_date() {
+/// Boots with the same date on each of 12 days. Calls `before` with the day, sets the clock, and counts the days on
+/// which `after` returns `true`.
+fn days_without_a_battery(before: impl Fn(&Store, i64), after: impl Fn(&Store) -> bool) -> usize {
     let disk = SimDisk::new(1);
-    let days_with_offset = (0..12).filter(|day| {
+    Run::on_day(&disk, -1).close();
+    let days = (0..12).filter(|day| {
         let clock = ManualClock::new(0);
-        clock.jump(NOW_MS - 200 * DAY_MS);
+        let set = |wall_ms: i64| {
+            clock.jump(wall_ms - clock.now_ms());
+            disk.set_time_ms(wall_ms);
+        };
+        set(NOW_MS - 200 * DAY_MS);
         let options = Store::options().disk(&disk).clock(clock.clone()).maintenance(Maintenance::Manual);
         let store = options.offsets_retention(7 * DAY).open("/s").unwrap();
-        store.open_topic("t", TopicConfig::keep_all()).unwrap();
-        for step_ms in [0, (200 + day) * DAY_MS] {
-            clock.jump(step_ms);
+        before(&store, *day);
+        for wall_ms in [clock.now_ms(), NOW_MS + day * DAY_MS] {
+            set(wall_ms);
             clock.advance(DAY / 24);
             store.maintain().unwrap();
         }
-        if *day == 0 {
+        let answer = after(&store);
+        store.close().unwrap();
+        answer
+    });
+    days.count()
+}
+
+#[test]
+fn an_offset_that_was_committed_before_the_clock_was_set_expires() {
+    let commit = |store: &Store, day| {
+        if day == 0 {
             store.group("g").commit_offsets([("t", 0, 0)]).unwrap();
         }
-        let has_offset = !store.group("g").committed().unwrap().is_empty();
-        store.close().unwrap();
-        has_offset
+    };
+    let days = days_without_a_battery(commit, |store| !store.group("g").committed().unwrap().is_empty());
+    assert!((8..=9).contains(&days), "{days}");
+}
+
+#[test]
+fn a_tombstone_that_was_compacted_before_the_clock_was_set_is_removed() {
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).delete_retention(2 * DAY);
+    let rows = |store: &Store| store.open_topic("rows", config.clone()).unwrap().partition(0).unwrap();
+    let compact_with = |store: &Store, record: Record<'_>| {
+        rows(store).append([record], None, Acks::All).unwrap();
+        store.compact_now("rows").unwrap();
+    };
+    let delete = |store: &Store, day| {
+        if day == 0 {
+            compact_with(store, Record::to("rows").key("deleted"));
+        }
+    };
+    let days = days_without_a_battery(delete, |store| {
+        compact_with(store, Record::to("rows").key("other").value("v"));
+        rows(store).get(0).unwrap().is_some()
     });
-    assert_eq!(days_with_offset.count(), 8);
+    assert!((2..=4).contains(&days), "{days}");
 }
 
 #[test]

@@ -459,6 +459,7 @@ fn a_jump_makes_the_records_of_earlier_runs_old_only_if_the_program_trusts_it() 
             15,
             NOW,
         );
+        bench.advance(1);
         let mut bench = bench.reopened();
         bench.clock.jump(3 * DAY);
         assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
@@ -466,7 +467,7 @@ fn a_jump_makes_the_records_of_earlier_runs_old_only_if_the_program_trusts_it() 
             bench.store.trust_clock();
         } else {
             bench = bench.reopened();
-            bench.advance(2 * DAY);
+            bench.advance(2 * DAY - 1);
             assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
             bench.advance(1);
         }
