@@ -183,7 +183,8 @@ impl Machine {
             return self.set_error(error_ms);
         }
         self.stop();
-        match self.random.below(if may_lose_file { 4 } else { 1 }) {
+        let harm = self.random.below(4);
+        match if may_lose_file { harm } else { 0 } {
             1 => self.disk.delete_file(CLOCK_FILE).unwrap(),
             2 => self.disk.rot(CLOCK_FILE, 20, 1).unwrap(),
             _ => {}
@@ -265,10 +266,11 @@ fn one_error_of_the_clock_deletes_nothing_early_and_all_goes_after_its_correctio
     for_each_machine(|machine| {
         machine.is_punctual = false;
         let mut errors = ERRORS_IN_HOURS.to_vec();
-        for _ in 0..3 {
+        for round in 0..3 {
             machine.work(12, 6 * HOUR_MS);
             let error_ms = errors.remove(machine.random.below(errors.len() as u64) as usize) * HOUR_MS;
-            machine.change_error(error_ms, true);
+            // The times of files stand in for a lost state, and after the first error they can be wrong too.
+            machine.change_error(error_ms, round == 0);
             machine.work(12, 6 * HOUR_MS);
             machine.change_error(0, false);
             machine.work(4, 6 * HOUR_MS);
