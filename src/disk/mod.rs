@@ -271,6 +271,11 @@ pub(crate) trait File: fmt::Debug + Send + Sync {
     fn sync_data(&self) -> Result<()>;
     /// Drops the file from the cache of the operating system, so that the next read uses the device.
     fn drop_cache(&self) -> Result<()>;
+    /// Makes later reads through this handle use the device, where the system allows that, and leaves its cache as it
+    /// is. The default is for files that no map can fail to read.
+    fn bypass_cache(&self) -> Result<()> {
+        self.drop_cache()
+    }
     /// Makes later reads through this handle fail only if they include an unreadable block. Otherwise Linux reads ahead
     /// in folios of up to megabytes, and fails the reads of a whole folio for one bad sector.
     fn isolate_bad_blocks(&self) -> Result<()> {

@@ -81,3 +81,31 @@ fn a_recovery_evicts_the_page_with_the_end_of_the_log() {
     // A file system in memory reads nothing at all.
     assert!(bytes_read >= TOPICS as u64 * 4_096 || device_bytes_read() == 0, "{bytes_read}");
 }
+
+/// A running store reads cached pages through a map, where a bad block of the device would kill it.
+#[test]
+fn verify_reads_the_device_and_leaves_the_page_cache_as_it_is() {
+    if ran_alone(verify_reads_the_device_and_leaves_the_page_cache_as_it_is) {
+        return;
+    }
+    const BYTES: u64 = 8 * 500_001;
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    for _ in 0..8 {
+        send(&store, 0, &vec![7; 500_001]).unwrap();
+    }
+    let log = dir.path().join("t0-0/00000000000000000000.log");
+    let before = device_bytes_read();
+    assert!(Store::verify(dir.path()).unwrap().is_sound());
+    // A file system in memory reads nothing at all.
+    assert!(device_bytes_read() - before >= BYTES || device_bytes_read() == 0);
+
+    // The check ends at the committed end, so it would not bring these bytes back after an eviction.
+    let mut file = fs::File::options().append(true).open(&log).unwrap();
+    std::io::Write::write_all(&mut file, &vec![0; 40 << 20]).unwrap();
+    file.sync_all().unwrap();
+    Store::verify(dir.path()).unwrap();
+    let before = device_bytes_read();
+    fs::read(&log).unwrap();
+    assert!(device_bytes_read() - before < BYTES);
+}

@@ -18,7 +18,7 @@ use super::{
     trash, watch,
 };
 use crate::base::error::{Error, Result, op};
-use crate::base::sync::{Arc, AtomicI64, Mutex, OnceLock, Ordering, Weak};
+use crate::base::sync::{Arc, AtomicBool, AtomicI64, Mutex, OnceLock, Ordering, Weak};
 use crate::base::sys::transfer::{self, SendTarget};
 use crate::base::sys::{self, OpenMode, uninterrupted};
 
@@ -78,6 +78,8 @@ struct DiskFile {
     hint_time: HintTime,
     /// Whether this handle has created or emptied the file.
     is_new: bool,
+    /// Whether reads bypass the cache.
+    is_direct: AtomicBool,
 }
 
 /// The time at which a hint write last updated the modification time of its file. Only Windows needs it.
@@ -226,7 +228,9 @@ impl Storage for RawDisk {
         let slot = self.pool.open(path, mode)?;
         let is_new = matches!(how, Open::Truncate | Open::New);
         let pool = Arc::clone(&self.pool);
-        let file = DiskFile { slot, pool, map: OnceLock::new(), hint_time: HintTime::new(), is_new };
+        let is_direct = AtomicBool::new(false);
+        let file =
+            DiskFile { slot, pool, map: OnceLock::new(), hint_time: HintTime::new(), is_new, is_direct };
         // Skip the truncation of an empty file: ext4 flushes every truncated file to the device when it is closed.
         if how == Open::Truncate && file.len()? > 0 {
             file.set_len(0)?;
@@ -424,6 +428,28 @@ impl DiskFile {
     }
 }
 
+/// Reads from a descriptor that bypasses the cache, and so takes only whole blocks at an aligned address.
+fn read_direct(file: &StdFile, into: &mut [u8], position: u64) -> io::Result<usize> {
+    const BLOCK_BYTES: usize = 4096;
+    let skipped = (position % BLOCK_BYTES as u64) as usize;
+    let len = (skipped + into.len()).next_multiple_of(BLOCK_BYTES);
+    let mut buffer = vec![0; len + BLOCK_BYTES];
+    let start = buffer.as_ptr().align_offset(BLOCK_BYTES);
+    let blocks = &mut buffer[start..start + len];
+    let mut done = 0;
+    // Only the last block of a file can be incomplete.
+    while done < len && done.is_multiple_of(BLOCK_BYTES) {
+        let at = position - skipped as u64 + done as u64;
+        match uninterrupted(|| sys::fs::read_at(file, &mut blocks[done..], at))? {
+            0 => break,
+            read => done += read,
+        }
+    }
+    let read = done.saturating_sub(skipped).min(into.len());
+    into[..read].copy_from_slice(&blocks[skipped..skipped + read]);
+    Ok(read)
+}
+
 impl File for DiskFile {
     fn len(&self) -> Result<u64> {
         self.with(op::STAT, |file| Ok(sys::fs::size_and_names(file)?.0))
@@ -449,6 +475,9 @@ impl File for DiskFile {
 
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
         self.with(op::READ, |file| {
+            if self.is_direct.load(Ordering::Relaxed) {
+                return read_direct(file, into, position);
+            }
             let mut done = 0;
             while done < into.len() {
                 match sys::fs::read_at(file, &mut into[done..], position + done as u64) {
@@ -534,7 +563,26 @@ impl File for DiskFile {
         self.with("drop cache", sys::fs::drop_cache)
     }
 
+    fn bypass_cache(&self) -> Result<()> {
+        // The setting belongs to the descriptor, so the pool must not replace that.
+        self.stay_open()?;
+        let is_direct = self.with(op::READ, |file| {
+            // Some file systems take the setting, and then refuse the reads.
+            let is_refused = |error: io::Error| error.kind() == io::ErrorKind::InvalidInput;
+            let is_set = sys::fs::set_direct(file, true);
+            if is_set && read_direct(file, &mut [0], 0).is_err_and(is_refused) {
+                return Ok(!sys::fs::set_direct(file, false));
+            }
+            Ok(is_set)
+        })?;
+        self.is_direct.store(is_direct, Ordering::Relaxed);
+        Ok(())
+    }
+
     fn isolate_bad_blocks(&self) -> Result<()> {
+        if self.is_direct.load(Ordering::Relaxed) {
+            return Ok(());
+        }
         // The setting belongs to the descriptor, so the pool must not replace that.
         self.stay_open()?;
         self.with("stop reading ahead in", sys::fs::stop_reading_ahead)?;
@@ -543,7 +591,9 @@ impl File for DiskFile {
     }
 
     fn read_ahead(&self, range: Range<u64>) {
-        let _ = self.with("read ahead", |file| sys::fs::read_ahead(file, range));
+        if !self.is_direct.load(Ordering::Relaxed) {
+            let _ = self.with("read ahead", |file| sys::fs::read_ahead(file, range));
+        }
     }
 
     fn uncached(&self, range: Range<u64>) -> Vec<Range<u64>> {

@@ -207,6 +207,7 @@ impl File for MarkedFile {
         fn read_at(into: &mut [u8], position: u64) -> Result<usize>;
         fn sync_data() -> Result<()>;
         fn drop_cache() -> Result<()>;
+        fn bypass_cache() -> Result<()>;
         fn isolate_bad_blocks() -> Result<()>;
         fn read_ahead(range: Range<u64>);
         fn uncached(range: Range<u64>) -> Vec<Range<u64>>;

@@ -11,7 +11,8 @@ use rustix::io::Errno;
 pub(crate) use super::host::open_dir;
 use super::host::{self, check_file_size, new_descriptor};
 pub(crate) use super::variant::{
-    drop_cache, free_bytes, read_ahead, settle_free_bytes, size_and_names, stop_reading_ahead, sync_once,
+    drop_cache, free_bytes, read_ahead, set_direct, settle_free_bytes, size_and_names, stop_reading_ahead,
+    sync_once,
 };
 use crate::base::sys::{FileInfo, OpenMode, uninterrupted};
 pub(crate) use std::fs::remove_file as remove_link_to_dir;

@@ -79,6 +79,10 @@ pub(crate) fn drop_cache(_file: &File) -> io::Result<()> {
     Ok(())
 }
 
+pub(crate) fn set_direct(_file: &File, _on: bool) -> bool {
+    false
+}
+
 /// Returns how many bytes this user can still write to the file system of a directory.
 pub(crate) fn free_bytes(dir: &std::path::Path) -> io::Result<u64> {
     // `statvfs` truncates its counts to 32 bits on Apple's systems, and makes a negative one huge on FreeBSD.

@@ -215,6 +215,10 @@ pub(crate) fn drop_cache(_file: &File) -> io::Result<()> {
     Ok(())
 }
 
+pub(crate) fn set_direct(_file: &File, _on: bool) -> bool {
+    false
+}
+
 pub(crate) fn read_ahead(_file: &File, _range: Range<u64>) -> io::Result<()> {
     Ok(())
 }
