@@ -2,6 +2,7 @@
 
 use super::{PartitionSlot, PartitionState, TopicInner};
 use crate::base::error::Error;
+use crate::base::sync::Arc;
 use crate::log::{LogStats, OpenHints, UnopenedStats};
 
 /// The state of a partition, with its metrics if it is open.
@@ -29,7 +30,15 @@ impl TopicInner {
         let Some(state) = slot.state.try_read() else { return Some(PartitionStatus::NotOpened(None)) };
         let hints = match &*state {
             PartitionState::Open(log) | PartitionState::Closed(Some(log)) => {
-                return Some(PartitionStatus::Open(LogStats::of(log)));
+                let log = Arc::clone(log);
+                drop(state);
+                // In a read-only store, a log learns of its writer's changes only when it is used.
+                let refreshed = if log.is_closed() { Ok(()) } else { log.refresh() };
+                let stats = LogStats::of(&log);
+                return Some(PartitionStatus::Open(LogStats {
+                    failure: stats.failure.or(refreshed.err()),
+                    ..stats
+                }));
             }
             PartitionState::Damaged(error, _) => return Some(PartitionStatus::Damaged(error.clone())),
             PartitionState::Closed(None) => return Some(PartitionStatus::NotOpened(None)),

@@ -184,3 +184,12 @@ fn a_consumer_tells_the_topics_that_were_created_later_from_the_earlier_ones() -
     }
     Ok(())
 }
+
+#[test]
+fn the_statistics_follow_the_writer_in_a_partition_that_was_read() -> Result<()> {
+    let Pair { writer, reader, topic, .. } = Pair::new()?;
+    let end = topic.partition(0)?.try_high_watermark()?;
+    writer.topic("t")?.partition(0)?.append([Record::to("t").key(KEY).value("new")], None, Acks::All)?;
+    assert_eq!(reader.stats().topic("t").unwrap().partitions[0].high_watermark, end + 1);
+    Ok(())
+}
