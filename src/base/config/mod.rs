@@ -28,7 +28,12 @@ use std::str::FromStr;
 use crate::base::error::{Error, Result};
 
 /// Returns an error for this setting unless `is_valid` is `true`.
-fn check(is_valid: bool, name: &'static str, value: impl ToString, why: &'static str) -> Result<()> {
+pub(crate) fn check(
+    is_valid: bool,
+    name: &'static str,
+    value: impl ToString,
+    why: &'static str,
+) -> Result<()> {
     if is_valid { Ok(()) } else { Err(Error::invalid_config(name, value, why)) }
 }
 

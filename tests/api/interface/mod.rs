@@ -3,3 +3,4 @@
 mod first_program;
 mod idioms;
 mod names;
+mod setters;

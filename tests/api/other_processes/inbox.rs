@@ -86,7 +86,10 @@ fn each_call_works_beside_a_program_and_without_one() {
         inbox.create_topic("c", config.clone()).unwrap();
         let changes = TopicConfig::default().retention(None).unset("logstead.hold.groups").unwrap();
         inbox.update_topic("c", changes).unwrap();
-        assert_eq!(read().topic("c").unwrap().config(), config.hold_for([""; 0]).retention(None));
+        assert_eq!(
+            read().topic("c").unwrap().config(),
+            config.unset("logstead.hold.groups").unwrap().retention(None)
+        );
 
         let (keys, headers) =
             (Vec::from_iter((0..300).map(|n| (n % 20).to_string())), [header("by", "cron")]);

@@ -61,7 +61,9 @@ fn random_updates_change_what_they_name_and_nothing_else_also_after_a_restart() 
         ("compression.type", |config, _| config.compression(Compression::None)),
         ("message.timestamp.type", |config, _| config.timestamp_type(TimestampType::LogAppendTime)),
         ("cleanup.policy", |config, _| config.cleanup_policy(CleanupPolicy::COMPACT)),
-        ("logstead.hold.groups", |config, n| config.hold_for(["a", "b"].into_iter().take(n as usize))),
+        ("logstead.hold.groups", |config, n| {
+            config.unset("logstead.hold.groups").unwrap().hold_for(["a", "b"].into_iter().take(n as usize))
+        }),
         ("logstead.index.keys", |config, _| config.index_keys(true)),
     ];
     let (disk, clock, mut random) = (SimDisk::in_memory(), ManualClock::new(NOW as _), Random(seed()));

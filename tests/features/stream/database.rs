@@ -49,6 +49,19 @@ fn check(store: &Store, config: AppConfig) {
 }
 
 #[test]
+fn an_application_refuses_two_places_for_its_rows() {
+    let own = |config: AppConfig| config.state_store(|_, _| Ok(OwnStore::default()));
+    let storage = || StateStorage::memory().allow_plain_values();
+    for config in [own(AppConfig::default().storage(storage())), own(AppConfig::default()).storage(storage())]
+    {
+        let app = Builder::new("app");
+        app.stream::<String, String>("in").to("out");
+        let error = app.start_with(&super::store(&[("in", 1), ("out", 1)]), config).err().unwrap();
+        assert!(error.to_string().contains("AppConfig::state_store"), "{error}");
+    }
+}
+
+#[test]
 fn a_table_larger_than_its_memory_continues_without_reading_its_changelog() {
     let disk = SimDisk::new(1);
     let store = with_topics(open(&disk, DIR), &[("in", 1)]);

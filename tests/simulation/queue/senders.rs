@@ -192,7 +192,7 @@ fn a_topic_changes_between_buffer_and_queue_and_a_queue_refuses_settings_that_br
     let small = TopicConfig::queue_for("g", 0);
     for config in [
         small,
-        queue().hold_for([]),
+        queue().unset("logstead.hold.groups").unwrap(),
         queue().hold_max(Duration::from_millis(1)),
         queue().retention_bytes(None),
     ] {

@@ -41,7 +41,7 @@ impl TopicConfig {
     /// then makes no progress for ten seconds, [`Stats::failures`](crate::stats::Stats::failures) lists the queue.
     ///
     /// This sets `logstead.queue.max.bytes` (at least 1,024), `retention.ms` to -1, `retention.bytes` to 0, and
-    /// [`TopicConfig::hold_for`], with which you can name several groups. A queue has no limit of age:
+    /// [`TopicConfig::hold_for`], with which you can add further groups. A queue has no limit of age:
     /// [`TopicConfig::retention`] deletes no unread record, and [`TopicConfig::hold_max`] is refused.
     ///
     /// ```
