@@ -210,3 +210,32 @@ fn an_idle_reader_closes_the_files_that_the_writer_has_deleted() {
         std::thread::yield_now();
     }
 }
+
+#[test]
+fn a_send_whose_sync_lacks_a_descriptor_is_not_retriable() {
+    if ran_alone(a_send_whose_sync_lacks_a_descriptor_is_not_retriable) {
+        return;
+    }
+    let home = tempfile::tempdir().unwrap();
+    let store = Store::options().maintenance(Maintenance::Manual).open(home.path()).unwrap();
+    let topic = store.create_topic("t", TopicConfig::default().segment_bytes(1_000)).unwrap();
+    let (partition, producer) = (topic.partition(0).unwrap(), store.producer().unwrap());
+    // The second record begins a segment, so the next sync has to open the directory.
+    for _ in 0..2 {
+        partition.append([Record::to("t").value(&[7; 600])], None, Acks::Leader).unwrap();
+    }
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..limit }).unwrap();
+    let record = Record::to("t").value("v");
+    let errors = [
+        producer.send(record).unwrap().wait().unwrap_err(),
+        partition.append([record], None, Acks::All).unwrap_err(),
+    ];
+    setrlimit(Resource::Nofile, limit).unwrap();
+    store.sync().unwrap();
+    assert_eq!(partition.try_high_watermark().unwrap(), 4);
+    for error in errors {
+        assert!(matches!(error.kind(), logstead::ErrorKind::TooManyOpenFiles { .. }), "{error}");
+        assert!(!error.is_retriable());
+    }
+}

@@ -233,8 +233,8 @@ impl ProducerConfig {
         self
     }
 
-    /// `buffer.memory`: the maximum size of all batches that are not written yet, in bytes. It must be at
-    /// least `batch.size`. Default 8 MiB.
+    /// `buffer.memory`: the maximum size of all batches that are not written yet or wait for the
+    /// [delivery hook](crate::Producer::on_delivery), in bytes. It must be at least `batch.size`. Default 8 MiB.
     ///
     /// Kafka's default of 32 MiB allows for network delays. Here a batch waits only for the disk.
     #[doc(alias = "buffer.memory")]

@@ -162,6 +162,7 @@ impl ProducerShared {
     fn enter(&self, phase: usize) {
         self.phase.0.fetch_max(phase, Ordering::SeqCst);
         self.env.space.interrupt_senders();
+        self.hook.senders.notify();
     }
 
     /// Returns true if the producer rejects the records of this thread.

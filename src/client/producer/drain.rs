@@ -23,6 +23,7 @@ use std::time::{Duration, Instant};
 
 use super::appended::Appended;
 use super::delivery::{BatchCell, BatchQueue, Refused};
+use super::hook::WaitingCall;
 use super::queue::{BatchOwner, Drained, OpenBatch, PartitionQueue, QueueState};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::failures::{FailureSite, Work};
@@ -384,7 +385,7 @@ impl PartitionQueue {
                         owner.capacity_claim = None;
                         self.count_for_transaction(log, batch.header());
                         owner.cell.appended(log, batch.header());
-                        self.complete(log, &owner.cell, end);
+                        self.complete(log, &owner.cell, &batch);
                         self.release(batch, &owner);
                         work.end = Some((Arc::clone(log), end));
                     }
@@ -514,14 +515,16 @@ impl PartitionQueue {
         }
     }
 
-    /// Calls the delivery hook of an appended batch: at once, or with `acks=all` when the log has committed up to
-    /// `end`.
-    fn complete(&self, log: &Arc<Log>, cell: &Arc<BatchCell>, end: Offset) {
+    /// Calls the delivery hook of an appended batch: at once, or with `acks=all` when the log has committed it.
+    fn complete(&self, log: &Arc<Log>, cell: &Arc<BatchCell>, batch: &Sealed) {
         if !cell.has_hook() {
             return;
         }
         match self.acks() {
-            Acks::All => log.when_committed(end, Arc::clone(cell) as Arc<dyn Completion>),
+            Acks::All => {
+                let call = WaitingCall::new(Arc::clone(cell) as _, &self.shared, batch.bytes().len());
+                log.when_committed(batch.header().next_offset(), Arc::new(call));
+            }
             Acks::None | Acks::Leader => cell.complete(Ok(Durability::PageCache)),
         }
     }

@@ -5,12 +5,24 @@
 //!
 //! Every batch has its own reference to the hook. So the producer can drop its reference when it closes, and
 //! a hook that owns a clone of its producer does not keep the store open.
+//!
+//! With `acks=all` the calls wait in the log. Their batches count towards `buffer.memory`, and a sender opens no batch
+//! while that is exceeded. Only hooks go on, because they would wait for themselves.
 
 use std::fmt;
+use std::future::poll_fn;
+use std::task::Poll;
+use std::time::{Duration, Instant};
 
-use crate::base::error::{Error, Result};
-use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, callback};
+use super::ProducerShared;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::{Arc, AtomicBool, AtomicUsize, Mutex, Notify, OnDrop, Ordering, Waiters, callback};
+use crate::base::types::Durability;
+use crate::log::{CapacityWait, Completion, Log};
 use crate::topic::BatchReceipt;
+
+/// A waiting call takes up to this much memory, however small its batch is.
+const CALL_BYTES_MIN: usize = 512;
 
 type Function = dyn Fn(&Result<BatchReceipt>) + Send + Sync;
 
@@ -54,6 +66,10 @@ impl Drop for Hook {
 pub(super) struct HookSlot {
     hook: Mutex<Hook>,
     is_set: AtomicBool,
+    /// The size of the batches whose calls have not returned.
+    waiting_bytes: AtomicUsize,
+    /// The senders that wait for these calls.
+    pub(super) senders: Waiters,
 }
 
 impl HookSlot {
@@ -77,5 +93,91 @@ impl HookSlot {
         // The lock has been released, because the values that the hook owns may use this producer when they
         // are dropped.
         drop(hook);
+    }
+}
+
+/// The call for an appended batch, which waits for the commit and for the earlier calls.
+#[derive(Debug)]
+pub(super) struct WaitingCall {
+    batch: Arc<dyn Completion>,
+    producer: Arc<ProducerShared>,
+    bytes: usize,
+}
+
+impl WaitingCall {
+    pub(super) fn new(
+        batch: Arc<dyn Completion>,
+        producer: &Arc<ProducerShared>,
+        batch_bytes: usize,
+    ) -> Self {
+        let bytes = batch_bytes.max(CALL_BYTES_MIN);
+        producer.hook.waiting_bytes.fetch_add(bytes, Ordering::SeqCst);
+        WaitingCall { batch, producer: Arc::clone(producer), bytes }
+    }
+}
+
+impl Completion for WaitingCall {
+    fn complete(&self, outcome: Result<Durability>) {
+        self.batch.complete(outcome);
+        self.producer.hook.waiting_bytes.fetch_sub(self.bytes, Ordering::SeqCst);
+        self.producer.hook.senders.notify();
+    }
+}
+
+impl ProducerShared {
+    /// Returns true if this sender has to wait for calls of the hook.
+    #[inline]
+    pub(super) fn is_hook_behind(&self) -> bool {
+        let waiting_bytes = self.hook.waiting_bytes.load(Ordering::SeqCst);
+        let is_full =
+            || waiting_bytes + self.buffered_bytes.load(Ordering::SeqCst) > self.config.buffer_memory;
+        waiting_bytes > 0 && is_full() && !callback::is_inside() && !self.is_closed()
+    }
+
+    /// Waits until the hook is no longer behind. Returns `BufferFull` after `max.block.ms`.
+    #[cold]
+    pub(super) fn wait_for_calls(&self) -> Result<()> {
+        let began = Instant::now();
+        let deadline = began + Duration::from_millis(self.config.max_block_ms);
+        let (notify, _waiting) = self.watch_calls();
+        self.commit_for_hook(Some(deadline));
+        while self.must_wait_for_calls(began)? {
+            notify.wait_until(deadline);
+        }
+        Ok(())
+    }
+
+    /// Like [`ProducerShared::wait_for_calls`], for a task that has begun its send to `log` at `began`.
+    pub(super) async fn await_calls(self: &Arc<Self>, log: &Arc<Log>, began: Instant) -> Result<()> {
+        let (notify, _waiting) = self.watch_calls();
+        for (log, _) in self.unflushed_queues().iter().filter_map(|queue| queue.appended()) {
+            log.ask_for_sync_once();
+        }
+        let reminder = CapacityWait::of_task(Duration::MAX);
+        poll_fn(|cx| {
+            notify.wake_task(cx.waker());
+            // Nothing else wakes this task if the hook hangs.
+            reminder.remind(log, cx.waker());
+            if self.must_wait_for_calls(began)? { Poll::Pending } else { Poll::Ready(Ok(())) }
+        })
+        .await
+    }
+
+    /// Returns what is notified after each call and by a close, until the second value is dropped.
+    fn watch_calls(&self) -> (Arc<Notify>, impl Sized + Send) {
+        let notify = Arc::default();
+        self.hook.senders.add(&notify);
+        self.hook.senders.begin_wait();
+        (notify, OnDrop(|| self.hook.senders.end_wait()))
+    }
+
+    fn must_wait_for_calls(&self, began: Instant) -> Result<bool> {
+        let is_behind = self.is_hook_behind();
+        let waited = began.elapsed();
+        if is_behind && waited >= Duration::from_millis(self.config.max_block_ms) {
+            let advice = "the delivery hook is behind; make it faster, or send more slowly";
+            return Err(Error::with_advice(ErrorKind::BufferFull { waited }, advice));
+        }
+        Ok(is_behind)
     }
 }

@@ -96,7 +96,12 @@ impl Session {
             queue.drain_all(None)?;
             queue.take_failure()?;
         }
-        Ok(())
+        // The partitions do not know whose transaction this is, and `Producer::last_offset` must not overlook it.
+        let Some((name, _)) = &self.slot.owner else { return Ok(()) };
+        let env = &self.producer.0.shared.env;
+        let queues = self.producer.0.by_topic.queues();
+        let topics = queues.iter().map(|queue| queue.topic.name.as_str());
+        env.producers.names.note_transaction(env.storage.as_ref(), &env.root, name, topics)
     }
 }
 

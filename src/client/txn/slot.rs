@@ -49,7 +49,7 @@ pub(crate) struct TxnSlot {
     pub(crate) id: String,
     pub(crate) identity: Identity,
     /// The name and the identity of the producer to which the transactions belong.
-    pub(super) owner: Option<(Arc<str>, Identity)>,
+    pub(crate) owner: Option<(Arc<str>, Identity)>,
     timeout: Duration,
     /// Why the last transaction was aborted. The slot takes no transaction after an abort.
     aborted: OnceLock<Error>,

@@ -1,0 +1,101 @@
+//! A program that follows the answers of `Error::is_retriable` and `Producer::last_offset` stores nothing twice.
+
+use std::time::Duration;
+
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Error, ErrorKind, Producer, ProducerConfig, Record, Result, Store, TopicConfig};
+
+use crate::common::{after_power_cut, manual};
+use crate::tasks::block_on;
+
+fn open(disk: &SimDisk) -> Store {
+    let store = manual(&ManualClock::new(1_700_000_000_000)).disk(disk).open("/s").unwrap();
+    for topic in ["t", "u"] {
+        store.open_topic(topic, TopicConfig::default()).unwrap();
+    }
+    store
+}
+
+fn record() -> Record<'static> {
+    Record::to("t").value("v")
+}
+
+#[test]
+fn a_timeout_is_not_retriable() {
+    assert!(!Error::from(ErrorKind::TimedOut { waited: Duration::ZERO }).is_retriable());
+}
+
+#[test]
+fn send_all_is_retriable_only_if_it_has_stored_nothing() {
+    let store = open(&SimDisk::new(1));
+    store.create_topic("q", TopicConfig::queue_for("g", 100_000)).unwrap();
+    let producer = store.producer_with(ProducerConfig::default().max_block(Duration::ZERO)).unwrap();
+    let jobs = [Record::to("q").value(&[0; 60_000]); 2];
+    let after_one = producer.send_all(jobs).unwrap_err();
+    assert!(after_one.is_full() && !after_one.is_retriable(), "{after_one}");
+    let after_none = producer.send_all(jobs).unwrap_err();
+    assert!(after_none.is_full() && after_none.is_retriable(), "{after_none}");
+}
+
+fn named(store: &Store, name: &str) -> Producer {
+    store.producer_with(ProducerConfig::default().producer_name(name)).unwrap()
+}
+
+fn commit(producer: &Producer) -> Result<()> {
+    let transaction = producer.begin()?;
+    transaction.send(record())?;
+    transaction.commit()
+}
+
+fn is_unknown(store: &Store) -> bool {
+    let last = named(store, "import").last_offset("t", 0);
+    last.is_err_and(|error| error.to_string().contains("transactions in this topic"))
+}
+
+#[test]
+fn last_offset_is_an_error_in_the_topics_of_committed_transactions_and_only_there() {
+    let store = open(&SimDisk::new(1));
+    let producer = named(&store, "import");
+    producer.send(Record::to("u").value("v")).unwrap().wait().unwrap();
+    let aborted = producer.begin().unwrap();
+    aborted.send(record()).unwrap();
+    aborted.abort().unwrap();
+    assert_eq!(producer.last_offset("t", 0).unwrap(), None);
+
+    let awaited = producer.begin().unwrap();
+    awaited.send(record()).unwrap();
+    block_on(awaited.commit_async()).unwrap();
+    assert!(is_unknown(&store));
+    assert_eq!(named(&store, "import").last_offset("u", 0).unwrap(), Some(0));
+    assert_eq!(named(&store, "other").last_offset("t", 0).unwrap(), None);
+    store.forget_producer("import").unwrap();
+    assert_eq!(named(&store, "import").last_offset("t", 0).unwrap(), None);
+}
+
+#[test]
+fn last_offset_knows_of_transactions_after_a_power_cut_a_lost_file_and_in_a_checkpoint() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    commit(&named(&store, "import")).unwrap();
+    assert!(is_unknown(&open(&after_power_cut(&disk))));
+    let damaged = after_power_cut(&disk);
+    damaged.delete_file("/s/logstead-producers").unwrap();
+    assert!(is_unknown(&open(&damaged)));
+    store.checkpoint("/copy").unwrap();
+    assert!(is_unknown(&Store::options().disk(&disk).open("/copy").unwrap()));
+}
+
+#[test]
+fn a_transaction_that_cannot_be_noted_for_last_offset_is_aborted_and_the_next_one_is_noted() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    commit(&store.producer().unwrap()).unwrap();
+    let producer = named(&store, "import");
+    disk.fail_nth(FaultOp::Rename, 0, FaultKind::Io, true);
+    commit(&producer).unwrap_err();
+    disk.clear_faults();
+    assert_eq!(producer.last_offset("t", 0).unwrap(), None);
+    commit(&producer).unwrap();
+    assert!(is_unknown(&open(&after_power_cut(&disk))));
+}
