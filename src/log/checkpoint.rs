@@ -18,6 +18,7 @@ use super::offset_files::{LEADER_EPOCHS, read_epochs};
 use super::producers::snapshot;
 use super::producers::state::ProducerState;
 use super::recovery::start::{below, epochs_from, read_records_end};
+use super::store_status::is_in_use;
 use super::{Log, LogEnv};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::{Arc, MutexGuard, callback};
@@ -29,6 +30,32 @@ pub(crate) use super::store_status::CHECKPOINT_MARK as MARKER;
 
 /// The second line of the marker while the directory cannot be used as a store.
 pub(crate) const INCOMPLETE: &str = "incomplete";
+
+/// Begins a line of the marker while some partitions may have a transaction that others lack.
+pub(crate) const MIXED: &str = "logstead-mixed";
+
+/// Calls `read`, which reads the ends of several partitions. Returns `None` if the store is a checkpoint that a refresh
+/// changes meanwhile, because the ends may then split a transaction. Returns an error if a refresh has left it so.
+pub(crate) fn between_refreshes<T>(env: &LogEnv, read: impl FnOnce() -> T) -> Result<Option<T>> {
+    // A damaged marker counts as that of a finished refresh.
+    let marker = || match read_small(env.storage.as_ref(), &env.root.join(MARKER)) {
+        Err(error) if error.is_corrupt() => Ok(None),
+        bytes => bytes,
+    };
+    let before = if env.is_read_only() { marker()? } else { None };
+    let Some(before) = before else { return Ok(Some(read())) };
+    if !check_sum(&before).is_ok_and(|text| text.lines().any(|line| line.split(' ').next() == Some(MIXED))) {
+        let ends = read();
+        return Ok((marker()? == Some(before)).then_some(ends));
+    }
+    // The marker is read again last, because a refresh writes it before it releases the lock.
+    if is_in_use(env.storage.as_ref(), &env.root) || marker()? != Some(before) {
+        return Ok(None);
+    }
+    let why = "the last refresh of the checkpoint in it did not finish, so a transaction can be there in part; \
+               refresh it, or accept that and read one partition at a time";
+    Err(ErrorKind::NotAStore { path: env.root.clone(), why: why.to_owned() }.into())
+}
 
 /// Returns whether the checkpoint in the directory `root` is complete. Returns `None` if the directory is not a
 /// checkpoint, because it has no file `logstead-checkpoint` (`MARKER`).
@@ -54,7 +81,7 @@ pub(crate) fn is_unfinished(env: &LogEnv) -> bool {
 
 /// The error for using an incomplete checkpoint.
 #[cold]
-pub(super) fn unfinished(root: &Path) -> Error {
+pub(crate) fn unfinished(root: &Path) -> Error {
     let why = "the checkpoint in it is not finished; wait for Store::checkpoint, or call it again if it was \
                interrupted"
         .to_owned();

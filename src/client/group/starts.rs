@@ -84,6 +84,7 @@ impl Groups {
                 cell.commits.lock().remember_read(log, &at, topic.index, stored);
             }
         }
+        let mut awaited_topics = BTreeSet::new();
         // Search the group's offsets in all partitions of these topics.
         let has_offsets = self.with_replay(cell, |replay| {
             let group = replay.groups.get(&cell.id)?;
@@ -100,6 +101,7 @@ impl Groups {
                 if group.partitions(topic.name.as_str()).any(counts_as_history) {
                     topics_with_history.insert(topic.index);
                 }
+                awaited_topics.extend(group.awaits(topic.name.as_str()).then_some(topic.index));
             }
             Some(group.offsets().next().is_some())
         })?;
@@ -118,6 +120,9 @@ impl Groups {
             let mut was_read = resumes_pattern || topics_with_history.contains(&topic.index);
             if let Some(slot) = &mut slot {
                 was_read = *slot.was_read.get_or_insert(was_read);
+                if awaited_topics.contains(&topic.index) {
+                    slot.first_new = 0;
+                }
             }
             // A noted start is the offset at which an earlier member began. It is known only in memory.
             let noted_start = slot.as_ref().and_then(|slot| slot.starts.get(partition).copied());
@@ -142,13 +147,14 @@ impl Groups {
     }
 
     /// Durably stores `starts`, the offsets at which the group begins to read partitions, in `__consumer_offsets`.
-    /// A partition that already has an offset is skipped. A consumer that is no member may store starts only while the
-    /// group is empty.
+    /// The `awaited` topics do not exist yet, and get the start 0 in their first partition. A partition that has an
+    /// offset is skipped. A consumer that is no member may store starts only while the group is empty.
     pub(crate) fn store_starts(
         &self,
         cell: &GroupCell,
         route: Route,
         starts: &[(Arc<TopicInner>, i32, Offset)],
+        awaited: &[Arc<str>],
     ) -> Result<()> {
         for log in starts.iter().filter_map(|(topic, partition, _)| topic.opened_log(*partition)) {
             self.moving_back().before_start(&log)?;
@@ -163,9 +169,10 @@ impl Groups {
                 self.lookup_topic(topic.name.as_str())
                     .is_some_and(|(current_index, _)| current_index == topic.index)
             });
-            let changes = starts.filter_map(|(topic, partition, offset)| {
-                let topic = topic.name.shared();
-                let partition = *partition;
+            let starts =
+                starts.map(|(topic, partition, offset)| (topic.name.shared(), *partition, *offset, START));
+            let all = starts.chain(awaited.iter().map(|topic| (Arc::clone(topic), 0, 0, AWAITED)));
+            let changes = all.filter_map(|(topic, partition, offset, metadata)| {
                 // The offsets that were read back from the log lack those of a transaction that is being committed. So
                 // while there is such a transaction, skip each partition for which an offset was written.
                 let is_pending = written.undecided > 0 && written.partitions(&topic).any(|p| p == partition);
@@ -174,7 +181,7 @@ impl Groups {
                 if is_pending || has_offset {
                     return None;
                 }
-                let value = cell.value(&OffsetAndMetadata::from(*offset).metadata(START), commit_ms);
+                let value = cell.value(&OffsetAndMetadata::from(offset).metadata(metadata), commit_ms);
                 Some(Change::Offset { topic, partition, value: Some(value) })
             });
             Ok(changes.collect())

@@ -8,3 +8,4 @@ mod refresh;
 mod second_copy;
 mod standby;
 mod store_id;
+mod whole_transactions;

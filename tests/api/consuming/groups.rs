@@ -1409,7 +1409,7 @@ fn a_group_whose_members_have_left_exists_until_it_is_deleted() {
         }
         // This member has no start to store.
         let mut member =
-            bench.group().consumer_with(config().auto_offset_reset(AutoOffsetReset::Latest)).unwrap();
+            bench.group().consumer_with(config().auto_offset_reset(AutoOffsetReset::None)).unwrap();
         member.subscribe(["missing"]).unwrap();
         poll(&mut member);
         member.close().unwrap();

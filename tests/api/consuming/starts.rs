@@ -148,3 +148,38 @@ fn a_seek_of_all_partitions_applies_to_those_that_a_new_member_receives_later() 
     assert_eq!(poll(&mut first), ["new"]);
     assert_eq!(poll(&mut second), ["new"]);
 }
+
+#[test]
+fn a_group_that_has_waited_for_a_topic_is_told_what_was_deleted_before_its_next_run() {
+    for subscribe in &WAYS_TO_BEGIN[..2] {
+        let store = Store::in_memory().unwrap();
+        let gaps_of_run = || {
+            let mut consumer = store.group("g").consumer().unwrap();
+            subscribe(&mut consumer).unwrap();
+            assert!(poll(&mut consumer).is_empty());
+            consumer.take_gaps().len()
+        };
+        assert_eq!(gaps_of_run(), 0);
+        assert_eq!(store.group("g").lag().unwrap().total, 0);
+        store.create_topic("t", TopicConfig::default().partitions(2)).unwrap();
+        send_to_each(&store, "t", "deleted");
+        for partition in 0..2 {
+            store.delete_records("t", partition, 1).unwrap();
+        }
+        assert_eq!(gaps_of_run(), 2);
+    }
+}
+
+#[test]
+fn a_group_that_begins_at_the_end_gets_all_of_a_topic_for_which_an_earlier_run_has_waited() {
+    let store = Store::in_memory().unwrap();
+    let run = || {
+        let mut consumer = store.group("g").consumer_with(latest()).unwrap();
+        consumer.subscribe(["t"]).unwrap();
+        poll(&mut consumer)
+    };
+    assert!(run().is_empty());
+    store.create_topic("t", TopicConfig::default().partitions(2)).unwrap();
+    send_to_each(&store, "t", "new");
+    assert_eq!(run(), ["new", "new"]);
+}

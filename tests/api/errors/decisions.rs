@@ -153,7 +153,7 @@ fn subscriptions(scene: Scene) {
     scene.expect(&["[\"odrers\"]", "no topic matches its subscription"]);
     scene.store.create_topic("odrers", TopicConfig::keep_all()).unwrap();
     poll_often(&mut consumer);
-    scene.expect(&["begins at offset 0, the start, because the partition is new"]);
+    scene.expect(&["begins at offset 0, the group's stored start, because it has committed nothing"]);
     consumer.subscribe_matching(|_| false).unwrap();
     poll_often(&mut consumer);
     scene.expect(&["gives the partition back", "no topic matches its subscription"]);
