@@ -65,6 +65,7 @@ fn make_broker(dir: &Path, config: TopicConfig) -> Result {
     let broker = Store::open(dir)?;
     broker.create_topic("parcels", config)?;
     broker.close()?;
+    std::fs::remove_file(dir.join("logstead-settings"))?;
     Ok(std::fs::remove_file(dir.join("logstead-topics"))?)
 }
 

@@ -115,6 +115,7 @@ fn lost_segments_are_named_and_a_backup_keeps_what_the_store_has_lost() {
     }
     // Without the catalog, nothing tells a lost topic from a deleted one.
     fs::remove_file(shell.path("data/logstead-topics")).unwrap();
+    fs::remove_file(shell.path("data/logstead-settings")).unwrap();
     ["data/orders-0", "data/orders-1"].iter().for_each(|dir| fs::remove_dir_all(shell.path(dir)).unwrap());
     assert_has(&shell.bad(1, &words("backup old")), &["orders", "logstead-topics"]);
     assert_eq!(shell.good(&words("-d old read orders")), records);

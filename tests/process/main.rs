@@ -30,6 +30,7 @@ mod many_stores;
 mod memory;
 #[cfg(unix)]
 mod modes;
+mod mounts;
 mod open_files;
 #[cfg(target_os = "linux")]
 mod page_cache;

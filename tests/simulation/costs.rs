@@ -196,7 +196,7 @@ fn each_step_stays_within_its_budget_in_a_store_of_any_size() {
 
 #[test]
 fn the_first_run_of_the_readme_stays_within_its_budget() {
-    let (first, empty) = (Step { budget: [31, 130, 12], ..STEPS[1] }, SimDisk::new(1));
+    let (first, empty) = (Step { budget: [39, 130, 16], ..STEPS[1] }, SimDisk::new(1));
     let cost = cost(&first, &(empty.clone(), empty)).unwrap();
     assert!((0..3).all(|i| cost[i] <= first.budget[i]), "{cost:?}");
 }

@@ -436,7 +436,6 @@ fn a_topic_stays_encrypted_and_append_only_without_either_file_of_the_catalog() 
     let disk = SimDisk::new(1);
     let store = open(&disk);
     store.create_topic("ledger", TopicConfig::keep_all()).unwrap();
-    assert!(disk.read_file(&copy).is_err(), "no topic needs it");
     let mut older = vec![disk.read_file(&catalog).unwrap()];
     store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();
     committed(&store).append([Record::to("t").value("secret")], None, Acks::All).unwrap();

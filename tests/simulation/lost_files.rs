@@ -35,14 +35,11 @@ enum Worth {
     LaterOffsets,
     /// Records of this partition, but no others. The recovery report, or the read, says which are missing.
     Records,
-    /// The settings of topics. The recovery report says so.
-    Settings,
 }
 
 /// What may be lost with each file, by the end of its name. The first matching row applies.
-const WORTH: [(&str, Worth); 8] = [
+const WORTH: [(&str, Worth); 7] = [
     (".log", Worth::Records),
-    ("logstead-topics", Worth::Settings),
     // These files are only hints. A wrong one is rebuilt when it is read.
     (".index", Worth::Named),
     (".timeindex", Worth::Named),
@@ -253,7 +250,7 @@ fn check(made: &Made, files: &Files, name: &str, worth: Worth, read_only: bool) 
             wrong.push(format!("{time}: close: {error}"));
         }
     }
-    let is_reported = worth == Worth::Settings || name == "logstead-producers";
+    let is_reported = ["logstead-topics", "logstead-producers"].contains(&name);
     if is_reported && (sound || !told.contains(name)) {
         wrong.push(format!("nobody says that it is damaged: {sound}, {told}"));
     }

@@ -265,12 +265,8 @@ fn a_log_truncated_at_any_length_is_reported_and_the_rest_can_be_read() {
 fn a_truncated_or_missing_index_or_small_file_loses_no_record() {
     for (durability, clean) in LIVES {
         let sample = Sample::new(durability, clean);
-        let others: Vec<_> = sample
-            .files()
-            .into_iter()
-            // `logstead-topics` is left out, because a store without it counts as the directory of a broker.
-            .filter(|file| file.extension().is_none_or(|e| e != "log") && !file.ends_with("logstead-topics"))
-            .collect();
+        let others: Vec<_> =
+            sample.files().into_iter().filter(|file| file.extension().is_none_or(|e| e != "log")).collect();
         in_parallel(others.len(), |i| {
             let file = &others[i];
             telling(

@@ -26,9 +26,7 @@ pub(super) fn spare_bytes(
     let room =
         free_bytes.saturating_sub(env.space.quota.headroom_bytes(store_bytes.saturating_add(free_bytes)));
     // If the whole store fits twice, no directory has to be listed.
-    if store_bytes <= room / 2
-        || device_of(storage, &env.root, meta::FILE_NAME)? != device_of(storage, &target.root, LOCK)?
-    {
+    if store_bytes <= room / 2 || !share_space(storage, &env.root, &target.root)? {
         return Ok(u64::MAX);
     }
     let mut closed_bytes = 0;
@@ -60,6 +58,14 @@ pub(super) fn spare_bytes(
 
 fn size_of(snapshot: &LogSnapshot) -> u64 {
     snapshot.sealed.iter().map(|segment| segment.written()).sum::<u64>() + snapshot.position
+}
+
+/// Returns true if a store and its copy take their space from the same disk. Subvolumes and datasets have device
+/// numbers of their own, so these are known by their free space. That of the store is read twice, because it changes.
+fn share_space(storage: &dyn Storage, store: &Path, copy: &Path) -> Result<bool> {
+    let [before, of_copy, after] = [store, copy, store].map(|dir| storage.free_bytes(dir));
+    let has_same_free_bytes = (before.min(after)..=before.max(after)).contains(&of_copy);
+    Ok(has_same_free_bytes || device_of(storage, store, meta::FILE_NAME)? == device_of(storage, copy, LOCK)?)
 }
 
 /// Returns the number of the device that has the file `name` of a directory.

@@ -646,6 +646,13 @@ fn only_an_empty_directory_or_a_checkpoint_of_this_store_is_written_to() {
         let mut bytes = good.clone();
         bytes[20] ^= 1;
         std::fs::write(at("rotten").join(name), &bytes).unwrap();
+        if name == "logstead-topics" {
+            // A refresh mends this file from its copy, if it has one.
+            store.checkpoint(at("rotten")).unwrap();
+            assert_eq!(std::fs::read(at("rotten").join(name)).unwrap(), good);
+            std::fs::write(at("rotten").join(name), &bytes).unwrap();
+            std::fs::remove_file(at("rotten/logstead-settings")).unwrap();
+        }
         refused(at("rotten"), "use an empty or a new directory");
         std::fs::write(at("rotten").join(name), good).unwrap();
     }

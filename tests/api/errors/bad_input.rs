@@ -784,6 +784,7 @@ fn a_damaged_catalog_is_kept_aside_and_the_topics_are_found_by_their_directories
     let mut bytes = fs::read(&catalog).unwrap();
     bytes[20] ^= 1;
     fs::write(&catalog, &bytes).unwrap();
+    fs::remove_file(dir.join("logstead-settings")).unwrap();
     let store = Store::open(&dir).unwrap();
     assert_eq!(store.recovery_report().unreadable_files, [catalog]);
     assert_eq!(fs::read(dir.join("logstead-topics.damaged")).unwrap(), bytes);

@@ -19,7 +19,7 @@ fn the_digest_of_a_segment_that_a_broker_has_merged_is_no_sign_of_a_loss() {
     store.compact_now("t").unwrap();
     store.close().unwrap();
     // Without these files the directory is a broker's.
-    for file in ["/s/logstead-topics", "/s/meta.properties"] {
+    for file in ["/s/logstead-topics", "/s/logstead-settings", "/s/meta.properties"] {
         disk.delete_file(file).unwrap();
     }
     let digest = disk.files().into_iter().find(|file| file.extension() == Some("sum".as_ref())).unwrap();

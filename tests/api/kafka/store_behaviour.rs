@@ -195,6 +195,7 @@ fn closing_a_crashed_brokers_directory_writes_a_producer_snapshot() {
         };
         // Without the catalog, the store takes the directory for one of a broker.
         disk.write_file("/s/logstead-topics", b"").unwrap();
+        disk.delete_file("/s/logstead-settings").unwrap();
         if snapshot {
             disk.write_file("/s/t-0/00000000000000000001.snapshot", b"").unwrap();
         }

@@ -793,6 +793,7 @@ fn partitions_keep_their_numbers_if_an_earlier_one_is_missing() {
     writer.store.clone().close().unwrap();
     // Without the catalog, the store takes the directory for one of a broker.
     fs::remove_file(dir.join("logstead-topics")).unwrap();
+    fs::remove_file(dir.join("logstead-settings")).unwrap();
     for p in [1, 2] {
         fs::rename(dir.join(format!("t-{p}")), home.path().join(format!("away-{p}"))).unwrap();
     }

@@ -626,6 +626,7 @@ fn topics_of_older_versions_and_of_brokers_keep_everything() {
     // Without the catalog, the store takes the directory for one of a broker.
     let (disk, clock) = (bench.disk, bench.clock);
     disk.write_file(format!("{DIR}/logstead-topics"), "").unwrap();
+    disk.delete_file(format!("{DIR}/logstead-settings")).unwrap();
     let store = options(&disk, &clock).open(DIR).unwrap();
     clock.advance(Duration::from_secs(365 * 86_400));
     assert_eq!(store.run_retention_now().unwrap().segments, 0);

@@ -55,6 +55,7 @@ fn directories_of_users_are_no_partitions_and_stay_as_they_are() {
         let before: Vec<_> = planted.iter().map(|dir| files(dir)).collect();
         if !has_catalog {
             std::fs::remove_file(data.join("logstead-topics")).unwrap();
+            std::fs::remove_file(data.join("logstead-settings")).unwrap();
         }
 
         assert_eq!(Store::verify(&data).unwrap().partitions, 1);

@@ -359,7 +359,7 @@ fn a_topic_with_the_longest_name_can_be_deleted_and_what_is_left_goes_at_the_nex
     let name = "n".repeat(249);
     store.create_topic(&name, TopicConfig::default().partitions(3)).unwrap();
     disk.fail_nth(FaultOp::Remove, 1, FaultKind::Io, true);
-    store.delete_topic(&name).unwrap();
+    store.delete_topic(&name).unwrap_err();
     disk.clear_faults();
     let names: HashSet<String> = disk
         .files()
@@ -380,6 +380,35 @@ fn a_topic_with_the_longest_name_can_be_deleted_and_what_is_left_goes_at_the_nex
 }
 
 #[test]
+fn any_topic_keeps_its_settings_if_either_file_of_the_catalog_is_lost() {
+    let disk = SimDisk::new(1);
+    let config = TopicConfig::default().retention(Duration::from_secs(60));
+    open(&disk).create_topic("t", config.clone()).unwrap();
+    // A store of version 0.2 lacks the copy too, until it is opened.
+    for lost in ["logstead-topics", "logstead-settings", "logstead-topics"] {
+        disk.delete_file(Path::new(DIR).join(lost)).unwrap();
+        assert_eq!(options(&disk).open_read_only(DIR).unwrap().topic("t").unwrap().config(), config);
+        assert_eq!(open(&disk).topic("t").unwrap().config(), config);
+    }
+}
+
+#[test]
+fn a_deletion_that_leaves_files_returns_an_error_and_the_next_open_removes_them() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    store.create_topic("other", TopicConfig::default()).unwrap();
+    append(&store.create_topic("t", TopicConfig::default()).unwrap(), 0, b"v");
+    let has_files = || disk.files().iter().any(|file| file.to_string_lossy().contains("t-0."));
+    disk.fail_nth(FaultOp::Remove, 0, FaultKind::Io, true);
+    store.delete_topic("t").unwrap_err();
+    disk.clear_faults();
+    assert!(has_files() && store.topic("t").is_err());
+    drop(store);
+    open(&disk);
+    assert!(!has_files());
+}
+
+#[test]
 fn a_brokers_topic_can_be_altered_and_deleted() {
     let disk = SimDisk::new(1);
     let store = open(&disk);
@@ -391,6 +420,7 @@ fn a_brokers_topic_can_be_altered_and_deleted() {
     let bytes = disk.read_file(Path::new(DIR).join("logstead-topics")).unwrap();
     assert!(!bytes.is_empty());
     disk.write_file(Path::new(DIR).join("logstead-topics"), b"").unwrap();
+    disk.delete_file(Path::new(DIR).join("logstead-settings")).unwrap();
     let store = open(&disk);
     let topic = store.topic("made-elsewhere").unwrap();
     assert_eq!(topic.id(), id);

@@ -112,7 +112,7 @@ fn a_store_that_has_lost_files_does_not_bury_them_in_the_archive() {
     append_numbered(&store, 0..40);
     store.close().unwrap();
     for lost in site.files(DATA, ".log").into_iter().chain(site.files(DATA, "logstead-topics")) {
-        let site = site.without(|path| *path == lost);
+        let site = site.without(|path| *path == lost || path.ends_with("data/logstead-settings"));
         let store = site.options().open(DATA).unwrap();
         let round =
             store.archive_to(directory(&site.disk), on_request()).and_then(|archiver| archiver.wait());

@@ -86,7 +86,8 @@ fn a_lost_directory_comes_back_as_far_as_the_backup_reaches_and_no_offset_is_use
 #[test]
 fn the_settings_of_topics_come_back() {
     let sound = partly_saved();
-    let site = sound.without(|path| path.ends_with("data/logstead-topics"));
+    let site = sound
+        .without(|path| path.ends_with("data/logstead-topics") || path.ends_with("data/logstead-settings"));
     assert!(Repair::default().options(site.options()).execute(DATA).unwrap_err().is_corrupt());
     assert!(site.repair().execute(DATA).unwrap().is_complete());
     assert_same(&site.contents(), &sound.contents());
@@ -316,7 +317,8 @@ fn settings_from_a_backup_keep_the_partitions_that_were_added_since() {
     let store = sound.open();
     store.update_topic("t", TopicConfig::default().partitions(3)).unwrap();
     store.close().unwrap();
-    let site = sound.without(|path| path.ends_with("data/logstead-topics"));
+    let site = sound
+        .without(|path| path.ends_with("data/logstead-topics") || path.ends_with("data/logstead-settings"));
     assert!(site.repair().execute(DATA).unwrap().is_complete());
     assert_same(&site.contents(), &sound.contents());
 }

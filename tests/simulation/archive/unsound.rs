@@ -383,6 +383,7 @@ fn a_repair_names_the_topics_whose_settings_are_newer_than_the_backup() {
     }
     store.close().unwrap();
     site.disk.rot("/data/logstead-topics", 0, 1).unwrap();
+    site.disk.delete_file("/data/logstead-settings").unwrap();
     let without_backup = Repair::default().options(site.options()).execute(DATA).unwrap_err();
     assert!(without_backup.to_string().contains("Store::update_topic"), "{without_backup}");
 

@@ -186,7 +186,8 @@ fn a_topic_of_a_broker_keeps_its_start_and_its_id() {
     site.store().delete_records("t", 0, 1).unwrap();
     let id = site.store().topic("t").unwrap().id();
     let disk = site.closed();
-    for file in ["/s/logstead-topics", "/s/meta.properties", "/s/t-0/logstead-start"] {
+    for file in ["/s/logstead-topics", "/s/logstead-settings", "/s/meta.properties", "/s/t-0/logstead-start"]
+    {
         disk.delete_file(file).unwrap();
     }
     let read = |site: &mut Site| {
