@@ -319,7 +319,7 @@ fn an_erasure_removes_what_can_no_longer_be_read() {
             store.create_topic("old", TopicConfig::keep_all()).unwrap();
             send(store, "old", "SECRET");
             disk.fail_nth(FaultOp::Remove, 1, FaultKind::Io, true);
-            store.delete_topic("old").unwrap();
+            store.delete_topic("old").unwrap_err();
         }),
         ("not committed", |store, _| {
             let (partition, letter) = (store.topic("letters").unwrap().partition(0), Record::to("letters"));
