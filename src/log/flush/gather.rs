@@ -34,13 +34,13 @@ fn gather_within(time: Duration, mut have_all_arrived: impl FnMut() -> bool) -> 
 /// Threads that append in a loop all come back, and are worth a wait as long as a sync. Other threads do not, so after
 /// such a wait was in vain, the next ones are brief.
 #[derive(Debug, Default)]
-pub(super) struct AdaptiveGather {
+pub(in crate::log) struct AdaptiveGather {
     /// Only the leader uses it.
     brief_waits_left: AtomicU32,
 }
 
 impl AdaptiveGather {
-    pub(super) fn wait(&self, last_sync: Duration, have_all_arrived: impl FnMut() -> bool) {
+    pub(in crate::log) fn wait(&self, last_sync: Duration, have_all_arrived: impl FnMut() -> bool) {
         let brief_waits_left = self.brief_waits_left.load(Ordering::Relaxed);
         if brief_waits_left > 0 {
             self.brief_waits_left.store(brief_waits_left - 1, Ordering::Relaxed);

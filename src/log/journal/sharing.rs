@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use crate::base::sync::callback::{DelayedNotifications, Notifications};
 use crate::base::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering};
 use crate::log::Log;
-use crate::log::flush::gather::gather;
+use crate::log::flush::gather::{AdaptiveGather, gather};
+use crate::log::journal::Journal;
 
 /// This many threads sync their own files at the same time, before further ones begin to share frames. So a program
 /// with one sender and one reader that commits offsets needs no journal.
@@ -25,6 +26,9 @@ pub(super) struct SharedFrames {
     committing: AtomicUsize,
     /// Whether the next frame is expected to have several logs.
     expects_several: AtomicBool,
+    /// How many of the threads that the last frame has served have not begun to wait again.
+    absent: AtomicUsize,
+    gather: AdaptiveGather,
     queue: Mutex<FrameQueue>,
     ended: Condvar,
 }
@@ -104,6 +108,20 @@ impl Drop for Committing<'_> {
     }
 }
 
+impl Journal {
+    /// Counts a thread that begins to wait for the commit of any log. Returns false if the last frame expects no more.
+    pub(in crate::log) fn note_arrival(&self) -> bool {
+        let one_less = |absent: usize| absent.checked_sub(1);
+        self.shared.absent.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_ok()
+    }
+
+    /// Gives the threads of the last frame time to append again. They can come back to any log, so a leader that waited
+    /// for those of its own log would often wait in vain, and miss the next frame.
+    pub(in crate::log) fn gather(&self, last_sync: Duration) {
+        self.shared.gather.wait(last_sync, || self.shared.absent.load(Ordering::Relaxed) == 0);
+    }
+}
+
 impl SharedFrames {
     /// Queues `lent`, a log that this thread lets another one commit, for the next frame of the journal. Waits for the
     /// end of that frame, and writes it if no other thread does. Returns how long the frame took.
@@ -157,6 +175,8 @@ impl Drop for SharedFrame<'_> {
         // The next frame can expect the logs of this one again, and those that are already waiting.
         queue.expected = self.logs.len() + queue.waiting.len();
         queue.took = self.began.elapsed();
+        let served = self.logs.iter().map(|lent| 1 + lent.log.followers());
+        self.frames.absent.store(served.sum(), Ordering::Relaxed);
         self.frames.expects_several.store(queue.expected > 1, Ordering::Relaxed);
         drop(queue);
         self.frames.ended.notify_all();
