@@ -254,7 +254,7 @@ schedules() {
 
 # with_checkers FILTER…: runs unit tests in the build that has shuttle and an independent codec of the record format.
 with_checkers() {
-  with_cfg logstead_shuttle+logstead_interop test -p logstead --lib --features gzip,snappy,testing "$@"
+  with_cfg logstead_shuttle+logstead_interop test -p logstead --lib --features events,gzip,snappy,testing "$@"
 }
 
 # with_cfg CFG ARGUMENT…: runs cargo with a cfg that changes the dev-dependencies: see Cargo.toml.

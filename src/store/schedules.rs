@@ -17,7 +17,7 @@ use crate::client::consumer::{Consumer, Waker};
 use crate::disk::SimDisk;
 use crate::topic::{Record, Topic};
 
-fn check(test: impl Fn() + Send + Sync + 'static) {
+pub(crate) fn check(test: impl Fn() + Send + Sync + 'static) {
     check_some(500, test);
 }
 
@@ -39,7 +39,7 @@ fn check_some(schedules: usize, test: impl Fn() + Send + Sync + 'static) {
     }
 }
 
-fn open(disk: &SimDisk, dir: &str) -> Store {
+pub(crate) fn open(disk: &SimDisk, dir: &str) -> Store {
     Store::options().maintenance(Maintenance::Manual).clock(ManualClock::new(1)).disk(disk).open(dir).unwrap()
 }
 

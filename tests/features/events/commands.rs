@@ -165,13 +165,16 @@ fn commands_of_threads_and_tasks_take_turns_and_are_decided_about_once() {
 fn a_dropped_or_panicking_command_passes_its_turn_on_and_a_thread_never_waits_for_its_own_task() {
     let (store, events) = open_manual(&SimDisk::new(1));
     let rooms = events.aggregates::<Room>();
+    // A command keeps its turn until its commit after it has read an event to which a plain append has lost.
+    poll_and_drop(rooms.command("room").run(book(0)));
+    poll_and_drop(events.append_async("room", 0, [Event::encode(&Change::Cleared)]));
     let [first, second, mut third] = [1, 2, 3].map(|day| Task::pending(rooms.command("room").run(book(day))));
     // The first has written, and the second is dropped just when it has got the turn.
     drop((first, second));
     store.maintain().unwrap();
     assert!(third.run().is_none());
-    assert_eq!(rooms.execute("room", book(4)).unwrap().days, [1, 3, 4]);
-    assert_eq!(third.run().unwrap().unwrap().days, [1, 3]);
+    assert_eq!(rooms.execute("room", book(4)).unwrap().days, [0, 1, 3, 4]);
+    assert_eq!(third.run().unwrap().unwrap().days, [0, 1, 3]);
 
     let panics = || rooms.execute("room", |_| -> Result<[Change; 0], Error> { panic!("a part of the test") });
     assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(panics)).is_err());

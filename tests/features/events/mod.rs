@@ -1,6 +1,7 @@
 //! Event stores and their views.
 
 mod awaited;
+mod busy;
 mod cached;
 mod changes;
 mod claims;
