@@ -28,6 +28,8 @@ pub(super) struct World {
     pub(super) loaded: Ledger,
     pub(super) timers: Ledger,
     pub(super) commands: Ledger,
+    /// The events of the busy stream.
+    pub(super) links: Ledger,
     /// The events to which the process manager reacts.
     pub(super) orders: Ledger,
     /// The records whose dead letters are sent back.
@@ -55,6 +57,7 @@ impl World {
             loaded: Ledger::default(),
             timers: Ledger::default(),
             commands: Ledger::default(),
+            links: Ledger::default(),
             orders: Ledger::default(),
             parcels: Ledger::default(),
             keys: Mutex::default(),

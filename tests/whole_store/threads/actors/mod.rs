@@ -1,6 +1,7 @@
 //! The table of the actors.
 
 mod administration;
+mod busy;
 mod events;
 mod letters;
 mod loader;
@@ -63,6 +64,7 @@ const ALL: &[Actor] = &[
     events::SUBSCRIPTION,
     managers::MANAGER,
     letters::LETTERS,
+    busy::BUSY,
     observers::FOLLOWER,
     observers::MONITOR,
     observers::VERIFIER,
@@ -74,7 +76,7 @@ const ALL: &[Actor] = &[
 
 pub(super) fn draw(random: &mut Random) -> Vec<&'static str> {
     // The newer actors have a generator of their own, so that the seeds of known failures keep the rest of their plans.
-    let newer = [managers::MANAGER.name, letters::LETTERS.name];
+    let newer = [managers::MANAGER.name, letters::LETTERS.name, busy::BUSY.name];
     let mut for_newer = Random(!random.0);
     let is_drawn = |actor: &&Actor| {
         let random = if newer.contains(&actor.name) { &mut for_newer } else { &mut *random };
