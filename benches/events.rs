@@ -1,6 +1,8 @@
 //! An event store with typed events of about 60 bytes of JSON, in streams that take turns.
 //!
 //! - `append`, `command`: one event with an expected version, or from `Aggregates::execute`, with and without a sync.
+//! - `busy/stream`, `busy/fees`: durable commands of 8 and 64 threads on one stream, and their transfers between
+//!   accounts of their own that also pay into one fee account.
 //! - `load`: the state of a stream of 100 events, through a handle that has not cached it.
 //! - `small-scan`: the records of all events are scanned. Each is a batch of its own.
 //! - `replay`: all events are read and decoded, after the store was opened.
@@ -26,7 +28,7 @@ use std::time::{Duration, Instant};
 
 use bank::{Account, Bank, CENTS, EVENTS_PER_STREAM, decide, deposit};
 use criterion::{Criterion, Throughput};
-use logstead::events::{Event, Events, Expected};
+use logstead::events::{Aggregates, Event, Events, Expected};
 use logstead::{Durability, Store};
 use shop::Shop;
 use support::{Side, iterate, rate, size};
@@ -53,6 +55,39 @@ fn writes(criterion: &mut Criterion) {
                 bencher.iter_custom(|count| bank.execute(events, &accounts, count));
             });
         });
+    }
+    group.finish();
+}
+
+fn busy(criterion: &mut Criterion) {
+    const BUSY: &str = "busy";
+    let on_stream: fn(&Aggregates<Account>, u64) =
+        |accounts, _| drop(accounts.execute(BUSY, decide).unwrap());
+    let with_fee: fn(&Aggregates<Account>, u64) = |accounts, caller| {
+        let transfer = accounts.command(BUSY).execute_across(|fees, others| {
+            others.append(accounts, &format!("payer-{caller}"), [deposit()])?;
+            others.append(accounts, &format!("payee-{caller}"), [deposit()])?;
+            decide(fees)
+        });
+        transfer.unwrap();
+    };
+    let mut group = criterion.benchmark_group("events");
+    for (name, execute) in [("stream", on_stream), ("fees", with_fee)] {
+        for callers in [8, 64] {
+            group.throughput(Throughput::Elements(callers));
+            Bank::new(Durability::Disk, 0).with_events(|_, events| {
+                let accounts = events.aggregates::<Account>();
+                group.bench_function(format!("busy/{name}/{callers}"), |bencher| {
+                    bencher.iter_custom(|count| {
+                        let before = events.version(BUSY).unwrap();
+                        let time =
+                            in_threads(callers, |caller| (0..count).for_each(|_| execute(&accounts, caller)));
+                        assert_eq!(events.version(BUSY).unwrap(), before + callers * count);
+                        time
+                    });
+                });
+            });
+        }
     }
     group.finish();
 }
@@ -172,6 +207,7 @@ fn decisions(events: &Events) {
 fn main() {
     let mut criterion = support::criterion();
     writes(&mut criterion);
+    busy(&mut criterion);
     reads(&mut criterion);
     indexes(&mut criterion);
     if support::wants("events/tasks") {

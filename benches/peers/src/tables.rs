@@ -124,6 +124,7 @@ const BUFFERS: &[Cell] = &[Best(0), Best(1), Text(""), Text("")];
 const READS: &[Cell] = &[Best(0), Best(1), Ratio("SQLite"), Ratio(PLAIN_FILE), Ratio(IN_MEMORY)];
 const IMAGE: &[Cell] = &[Best(0), Ratio("SQLite")];
 const EVENTS: &[Cell] = &[Ratio("SQLite"), Ratio("tephra"), Ratio("umadb-core")];
+const BUSY: &[Cell] = &[Ratio("SQLite"), Ratio("tephra"), Ratio("umadb-core"), Ratio("SQLite-batched")];
 const STREAMS: &[Cell] = &[Ratio("Kafka Streams"), Ratio("by hand")];
 const COMMITS: &[Cell] =
     &[Ratio("SQLite"), Ratio("fjall"), Ratio("raft-engine"), Ratio("logstead-no-journal")];
@@ -265,6 +266,16 @@ pub const TABLES: &[Table] = &[
         row("`TypedView::prefix`, 50 rows of a million, in memory", "view-page", "µs", EVENTS),
         row("the same in the database", "view-page", "µs", EVENTS).of("logstead-database"),
         row("`ViewIndex::prefix`, 50 rows of a million by an index, in memory", "view-index", "µs", EVENTS),
+    ] },
+    Table { name: "busy", headings: &["SQLite", "tephra", "umadb-core", "SQLite, batched by hand"], rows: &[
+        row("commands on one stream, 8 callers", "events-busy-stream-8", "/s", BUSY),
+        row("the same, 64 callers", "events-busy-stream-64", "/s", BUSY),
+        row("transfers with a fee account, 8 callers", "events-busy-fees-8", "/s", BUSY),
+        row("the same, 64 callers", "events-busy-fees-64", "/s", BUSY),
+        row("commands on one stream, 8 callers, ext4 with a journal", "image-events-busy-stream-8", "/s", BUSY),
+        row("the same, 64 callers", "image-events-busy-stream-64", "/s", BUSY),
+        row("transfers with a fee account, 8 callers, ext4 with a journal", "image-events-busy-fees-8", "/s", BUSY),
+        row("the same, 64 callers", "image-events-busy-fees-64", "/s", BUSY),
     ] },
     Table { name: "streams", headings: &["Kafka Streams", "a loop by hand"], rows: &[
         row("q1: convert each bid", "nexmark-q1", "/s", STREAMS),

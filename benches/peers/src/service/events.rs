@@ -26,12 +26,12 @@ const FILLERS: usize = 50;
 
 /// Where a stream ends, as its writer knows it.
 #[derive(Clone, Copy, Default)]
-struct End {
+pub struct End {
     version: u64,
     position: u64,
 }
 
-trait Store: Send + Sync {
+pub trait Store: Send + Sync {
     /// Appends an event if the stream still ends at `end`, and returns its position.
     fn append(&self, stream: &str, end: End, data: &[u8]) -> u64;
     /// Reads all events of a stream, and returns their number.
@@ -69,7 +69,7 @@ fn open(step: &Step<'_>, durability: Durability) -> Box<dyn Store> {
         "logstead" => logstead(step.dir, durability),
         "SQLite" => sqlite(step.dir, if durability == Durability::Disk { "FULL" } else { "OFF" }),
         "tephra" => tephra(step.dir),
-        _ => umadb(step.dir),
+        _ => Box::new(Uma::open(step.dir)),
     }
 }
 
@@ -99,36 +99,41 @@ impl Store for Logstead {
 
 // ───────── umadb-core, with the writer thread of its server, which commits the appends of all callers together
 
-struct Uma {
+pub struct Uma {
     db: UmaDb,
     requests: mpsc::Sender<WriterThreadRequest>,
     _head: watch::Receiver<Option<u64>>,
 }
 
-fn umadb(dir: &Path) -> Box<dyn Store> {
-    let mvcc = Arc::new(Mvcc::new(false, StorageOptions::default().db_path(dir)).unwrap());
-    let (requests, receiver) = mpsc::channel(1_024);
-    let (head, _head) = watch::channel(None);
-    let writer = Arc::clone(&mvcc);
-    std::thread::spawn(move || writer_thread_blocking(writer, receiver, head, 1_000));
-    Box::new(Uma { db: UmaDb::from_arc(mvcc), requests, _head })
+impl Uma {
+    pub fn open(dir: &Path) -> Uma {
+        let mvcc = Arc::new(Mvcc::new(false, StorageOptions::default().db_path(dir)).unwrap());
+        let (requests, receiver) = mpsc::channel(1_024);
+        let (head, _head) = watch::channel(None);
+        let writer = Arc::clone(&mvcc);
+        std::thread::spawn(move || writer_thread_blocking(writer, receiver, head, 1_000));
+        Uma { db: UmaDb::from_arc(mvcc), requests, _head }
+    }
+
+    /// Appends the events unless `query` matches one after the position `after`. Returns the last position.
+    pub fn append_unless(&self, events: Vec<DcbEvent>, query: DcbQuery, after: u64) -> u64 {
+        let condition = Some(DcbAppendCondition { fail_if_events_match: query, after: Some(after) });
+        let (response_tx, response) = oneshot::channel();
+        let request =
+            WriterThreadRequest::Append { events, condition, tracking_info: None, response_tx, cancel: None };
+        self.requests.blocking_send(request).unwrap();
+        response.blocking_recv().unwrap().unwrap()
+    }
 }
 
-fn uma_query(stream: &str) -> DcbQuery {
+pub fn uma_query(stream: &str) -> DcbQuery {
     DcbQuery { items: vec![DcbQueryItem { types: Vec::new(), tags: vec![stream.to_owned()] }] }
 }
 
 impl Store for Uma {
     fn append(&self, stream: &str, end: End, data: &[u8]) -> u64 {
         let event = DcbEvent::new().event_type("happened").data(data).tags([stream]);
-        let condition =
-            DcbAppendCondition { fail_if_events_match: uma_query(stream), after: Some(end.position) };
-        let (response_tx, response) = oneshot::channel();
-        let (events, condition) = (vec![event], Some(condition));
-        let request =
-            WriterThreadRequest::Append { events, condition, tracking_info: None, response_tx, cancel: None };
-        self.requests.blocking_send(request).unwrap();
-        response.blocking_recv().unwrap().unwrap()
+        self.append_unless(vec![event], uma_query(stream), end.position)
     }
 
     fn read(&self, stream: &str) -> u64 {
@@ -171,15 +176,20 @@ impl Store for Tephra {
     }
 
     fn read(&self, stream: &str) -> u64 {
-        let query = ::tephra::Query::item(::tephra::QueryItem::with_tags(tephra_tags(stream)));
-        let mut events = self.handle.read(&query, ::tephra::Position::ZERO, None);
-        let mut count = 0;
-        while let Some(event) = events.next() {
-            std::hint::black_box(event.unwrap().event.data().len());
-            count += 1;
-        }
-        count
+        read_tephra(&self.handle, stream)
     }
+}
+
+/// Reads all events of a stream, and returns their number.
+pub fn read_tephra(handle: &::tephra::WriteHandle, stream: &str) -> u64 {
+    let query = ::tephra::Query::item(::tephra::QueryItem::with_tags(tephra_tags(stream)));
+    let mut events = handle.read(&query, ::tephra::Position::ZERO, None);
+    let mut count = 0;
+    while let Some(event) = events.next() {
+        std::hint::black_box(event.unwrap().event.data().len());
+        count += 1;
+    }
+    count
 }
 
 // ───────── SQLite, with one connection for each thread
@@ -268,19 +278,19 @@ fn append(step: &Step<'_>, durability: Durability, figure: &str) {
 }
 
 #[derive(Serialize, Deserialize)]
-enum Change {
+pub enum Change {
     Deposited { number: u64, cents: u64, reference: String },
 }
 
 impl EventType for Change {}
 
 #[derive(Clone, Default)]
-struct Account {
-    deposits: u64,
+pub struct Account {
+    pub deposits: u64,
 }
 
 impl Account {
-    fn deposit(&self) -> Change {
+    pub fn deposit(&self) -> Change {
         let number = self.deposits + 1;
         Change::Deposited { number, cents: 250, reference: format!("invoice-{number:016x}") }
     }

@@ -1,6 +1,7 @@
 //! Workloads of a running service, each beside the stores or the code that a program could use instead.
 
 mod aborts;
+mod busy;
 mod cipher;
 mod cold;
 mod commits;
@@ -33,6 +34,7 @@ pub const GROUPS: &[Group] = &[
     cipher::GROUP,
     events::DURABLE,
     events::COMMAND,
+    busy::GROUP,
     events::RELAXED,
     events::READ,
     replay::GROUP,
