@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use logstead::admin::Maintenance;
 use logstead::codec::CodecError;
 use logstead::encryption::{Key, SubjectKeys};
-use logstead::events::{Aggregate, Aggregates, Append, Event, Events, Expected, Query, RecordedEvent};
+use logstead::events::{Aggregate, Aggregates, Append, Event, Events, Expected, Query, RecordedEvent, View};
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::writing::TimestampType;
 use logstead::{Error, ErrorKind, Store, TopicConfig};
@@ -45,6 +45,15 @@ fn after_one_sync<F: Future>(store: &Store, tasks: Vec<Task<F>>) -> Vec<F::Outpu
 
 fn nothing<A: Aggregate>(_: &A) -> Result<Option<A::Event>, Error> {
     Ok(None)
+}
+
+/// Opens a view whose row `last` has the version of the last event.
+fn last_version(events: &Events) -> View {
+    let view = events.view("last", Query::all(), |event, rows| {
+        rows.put("last", event.version().to_string());
+        Ok(())
+    });
+    view.unwrap()
 }
 
 fn booked(day: u32) -> [Event; 1] {
@@ -139,9 +148,7 @@ fn a_decision_whose_other_stream_has_changed_does_not_replay_that_stream() {
 #[test]
 fn only_commands_see_an_unsynced_event() {
     let (_, _store, events, rooms) = hotel();
-    let view =
-        events.view("last", Query::all(), |event, rows| Ok(rows.put("last", event.version().to_string())));
-    let view = view.unwrap();
+    let view = last_version(&events);
     view.update().unwrap();
     write_only(rooms.command("room").claim("key", "gold".to_owned()).run(book(1)));
     write_only(rooms.command("room").run(book(2)));
@@ -263,9 +270,7 @@ fn a_state_with_lost_events_is_not_used_for_other_events_at_their_positions() {
 #[test]
 fn no_read_inside_a_decision_is_older_than_its_state() {
     let (_, store, events, rooms) = hotel();
-    let view =
-        events.view("last", Query::all(), |event, rows| Ok(rows.put("last", event.version().to_string())));
-    let view = view.unwrap();
+    let view = last_version(&events);
     let audit = Events::open(&Store::in_memory().unwrap(), "audit").unwrap();
     let partition = store.topic("hotel").unwrap().partition(0).unwrap();
     // All events are of one stream, so the position of each is its version less one.
