@@ -1,7 +1,7 @@
 //! Many callers on one stream, so that each decides on events that wait for their sync.
 //!
 //! Each event has the id of the last one that its decision has seen. So the events form a chain, and a decision on a
-//! lost, erased or outdated state breaks it. An answer acknowledges all events of the state on which it rests.
+//! lost or outdated state breaks it. An answer acknowledges all events of the state on which it rests.
 
 use std::error::Error as StdError;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -19,7 +19,8 @@ pub(super) const BUSY: Actor =
     Actor { name: "busy streams", threads: |_| 6, work: run_commands, settle: check_chains, ..DEFAULT };
 
 const KEPT: &str = "kept";
-/// This stream is erased again and again, so the ledger says nothing about its events.
+/// This stream is erased again and again, so the ledger says nothing about its events. An erasure that is under way or
+/// was interrupted has removed only some of them, which breaks the chain.
 const ERASED: &str = "erased";
 const SNAPSHOT_INTERVAL: u64 = 7;
 
@@ -98,8 +99,7 @@ fn run_commands(life: &Arc<Life>) -> Result<()> {
     let chains = events.aggregates::<Chain>().snapshots("chains", SNAPSHOT_INTERVAL)?;
     while life.keeps_handles(20) {
         if life.one_in(40) {
-            life.tell(format!("the stream {ERASED} is erased"));
-            life.attempt(events.erase([ERASED]));
+            life.attempt(erase(life, &events, &chains));
         }
         let stream = life.pick(&[KEPT, KEPT, ERASED]);
         // The dropped futures leave events that the next command on this handle finds uncommitted.
@@ -109,6 +109,17 @@ fn run_commands(life: &Arc<Life>) -> Result<()> {
         }
         run_command(life, &chains, stream);
     }
+    Ok(())
+}
+
+fn erase(life: &Life, events: &Events, chains: &Aggregates<Chain>) -> Result<()> {
+    let decided_on = || chains.execute(ERASED, |_| Ok::<_, Error>(None));
+    let before = decided_on()?;
+    life.tell(format!("the stream {ERASED} is erased"));
+    events.erase([ERASED])?;
+    let after = decided_on()?;
+    let left = Vec::from_iter(after.ids.iter().filter(|id| before.ids.contains(id)));
+    life.require(left.is_empty(), "no decision gets an erased event", left);
     Ok(())
 }
 
@@ -150,8 +161,8 @@ fn run_command(life: &Life, chains: &Aggregates<Chain>, stream: &str) {
         Err(panic) if panic.is::<Decision>() => return life.links.set(id, Certainty::Never),
         Err(panic) => resume_unwind(panic),
     };
-    life.require(!basis.is_broken, "each event follows the state of its decision", &basis);
     if stream == KEPT {
+        life.require(!basis.is_broken, "each event follows the state of its decision", &basis);
         let missing = Vec::from_iter(acknowledged.iter().filter(|id| !basis.ids.contains(id)));
         life.require(missing.is_empty(), "a decision sees all that was acknowledged before", missing);
         basis.ids.iter().for_each(|id| life.note(&life.links, *id, Certainty::Durable));
