@@ -100,7 +100,8 @@ impl Session {
         let Some((name, _)) = &self.slot.owner else { return Ok(()) };
         let env = &self.producer.0.shared.env;
         let queues = self.producer.0.by_topic.queues();
-        let topics = queues.iter().map(|queue| queue.topic.name.as_str());
+        let topics = queues.iter().map(|queue| &queue.topic).filter(|topic| !topic.is_deleted());
+        let topics = topics.map(|topic| topic.name.as_str());
         env.producers.names.note_transaction(env.storage.as_ref(), &env.root, name, topics)
     }
 }

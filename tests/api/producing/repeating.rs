@@ -74,6 +74,21 @@ fn last_offset_is_an_error_in_the_topics_of_committed_transactions_and_only_ther
 }
 
 #[test]
+fn last_offset_forgets_the_transactions_of_a_deleted_topic() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    let producer = named(&store, "import");
+    commit(&producer).unwrap();
+    store.delete_topic("t").unwrap();
+    store.create_topic("t", TopicConfig::default()).unwrap();
+    let elsewhere = producer.begin().unwrap();
+    elsewhere.send(Record::to("u").value("v")).unwrap();
+    elsewhere.commit().unwrap();
+    assert!(!is_unknown(&open(&after_power_cut(&disk))));
+    assert!(!is_unknown(&store));
+}
+
+#[test]
 fn last_offset_knows_of_transactions_after_a_power_cut_a_lost_file_and_in_a_checkpoint() {
     let disk = SimDisk::new(1);
     let store = open(&disk);

@@ -164,6 +164,7 @@ fn a_group_that_has_missed_a_tombstone_gets_an_error_until_it_seeks() {
         consumer.assign_all(["t"]).unwrap();
         assert!(!consumer.is_caught_up().unwrap());
         assert_missed(consumer.poll(Duration::ZERO));
+        assert_missed(consumer.position("t", 0));
         // This must not make the offset look recent.
         consumer.commit().unwrap();
     }

@@ -1,13 +1,17 @@
 //! A record that fails has no effect, and makes no other record fail.
 
+use std::time::Duration;
+
+use logstead::clock::ManualClock;
 use logstead::pool::OnError;
 use logstead::stream::{
     AppConfig, Builder, JoinWithin, RunningApp, Session, Sliding, TestDriver, Tumbling, Windowed,
 };
-use logstead::{Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{CleanupPolicy, Record, Store, TopicConfig};
 
-use super::{count, once, run, send, store, values};
-use crate::common::{Random, cases, seed};
+use super::{PATIENCE, count, once, run, send, store, values};
+use crate::common::{Random, cases, manual, seed};
 
 fn skipping() -> AppConfig {
     once().on_error(OnError::Skip)
@@ -192,11 +196,38 @@ fn records_that_fail_anywhere_leave_the_results_of_an_input_without_them() {
 #[test]
 fn the_store_lists_an_application_that_has_died_until_it_works_again() {
     let store = super::store(&[("in", 1)]);
-    store.producer().unwrap().send_all([logstead::Record::to("in").value("no key")]).unwrap();
+    store.producer().unwrap().send_all([Record::to("in").value("no key")]).unwrap();
     let failures =
         || Vec::from_iter(store.stats().failures.iter().map(|it| format!("{} {}", it.work, it.place)));
     super::counter().start(&store).unwrap().join().unwrap_err();
     assert_eq!(failures(), ["stream app"]);
     let _running = super::run(super::counter(), &store, AppConfig::default().on_error(OnError::Skip));
     assert!(failures().is_empty());
+}
+
+#[test]
+fn an_application_that_has_missed_a_tombstone_names_the_reset_that_mends_its_table() {
+    let clock = ManualClock::new(1_800_000_000_000);
+    let store = manual(&clock).disk(&SimDisk::in_memory()).open("/s").unwrap();
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
+    store.create_topic("users", config).unwrap();
+    let role_of_bob = || -> logstead::Result<Option<String>> {
+        let app = Builder::new("app");
+        app.table::<String, String>("users").named("all");
+        let running = app.start(&store)?;
+        assert!(running.wait_caught_up(PATIENCE)?);
+        let role = running.table::<String, String>("all")?.get(&"bob".to_owned())?;
+        running.stop().map(|()| role)
+    };
+    send(&store, "users", &[("bob", "admin", 0)]);
+    assert_eq!(role_of_bob().unwrap().as_deref(), Some("admin"));
+    store.producer().unwrap().send_all([Record::to("users").key("bob")]).unwrap();
+    for _ in 0..3 {
+        clock.advance(Duration::from_secs(20 * 86_400));
+        store.compact_now("users").unwrap();
+    }
+    let error = role_of_bob().unwrap_err();
+    assert!(error.to_string().contains("can have deleted keys; call stream::reset"), "{error}");
+    logstead::stream::reset(&store, "app").unwrap();
+    assert_eq!(role_of_bob().unwrap(), None);
 }

@@ -443,14 +443,14 @@ impl Reader {
         let (Some(source), Fetch::At(_)) = (&mut self.source, self.fetch) else { return Ok(()) };
         let waker = Waker::from(Arc::clone(&self.signal));
         match source.poll_ready(&mut Context::from_waker(&waker)) {
-            // A broker does not tell its clients that they have missed tombstones. A seek ends that error.
-            Poll::Ready(Err(error)) if matches!(error.kind(), logstead::ErrorKind::MissedTombstones { .. }) => {
-                let position = source.position(&self.key.0, self.key.1)?;
-                source.seek(&self.key.0, self.key.1, position)?;
-                self.signal.is_ready.store(true, Ordering::SeqCst);
-            }
             Poll::Ready(records) => {
-                self.copy(&records?);
+                match records.as_ref().map_err(logstead::Error::kind) {
+                    // A broker does not tell its clients that they have missed tombstones. A seek ends that error.
+                    Err(&logstead::ErrorKind::MissedTombstones { position, .. }) => {
+                        source.seek(&self.key.0, self.key.1, position)?
+                    }
+                    _ => self.copy(&records?),
+                }
                 self.signal.is_ready.store(true, Ordering::SeqCst);
             }
             Poll::Pending => self.end = Some(source.position(&self.key.0, self.key.1)?),
