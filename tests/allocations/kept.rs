@@ -4,6 +4,7 @@ use std::sync::PoisonError;
 
 use logstead::admin::Maintenance;
 use logstead::encryption::Key;
+use logstead::events::{Event, Events};
 use logstead::reading::SharedRecord;
 use logstead::{Compression, Durability, ProducerConfig, Record, Records, Store, TopicConfig};
 
@@ -80,4 +81,22 @@ fn a_kept_record_of_a_mapped_file_takes_a_fixed_size() {
     const RECORD_BYTES_MAX: usize = 136;
     assert!(held_bytes(Form::Mapped, one_record) <= RECORD_BYTES_MAX);
     assert!(held_bytes(Form::Mapped, one_key) <= RECORD_BYTES_MAX);
+}
+
+#[test]
+fn an_event_store_keeps_no_data_of_a_committed_event() {
+    const DATA_BYTES: usize = 900_000;
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::options().maintenance(Maintenance::Manual).open(dir.path()).unwrap();
+    let append = |name: &str| {
+        let events = Events::open(&store, name).unwrap();
+        events.append("scan", 0, [Event::new("scanned", vec![7; DATA_BYTES])]).unwrap();
+        events
+    };
+    // The first append leaves a buffer for later ones.
+    let _first = append("first");
+    let before = live_bytes();
+    let _second = append("second");
+    assert!(live_bytes().saturating_sub(before) < DATA_BYTES / 2);
 }

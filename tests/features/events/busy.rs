@@ -354,7 +354,7 @@ fn a_task_whose_refusal_is_overturned_again_and_again_gets_an_answer() {
         guest.run()
     });
     assert_eq!(answer.expect("it has no answer").unwrap_err().to_string(), "taken");
-    assert_eq!(decisions.get(), 4);
+    assert_eq!(decisions.get(), 3);
 }
 
 /// Has all that a decoder can see of each event.
@@ -533,4 +533,76 @@ fn a_state_that_takes_longer_to_clone_than_a_sync_is_not_cloned_for_each_command
     }
     assert_eq!(events.version("large").unwrap(), 1_000 + COMMANDS);
     assert!(CLONES.load(SeqCst) <= COMMANDS / 3, "{CLONES:?}");
+}
+
+#[test]
+fn a_task_that_decides_again_after_a_refusal_waits_for_its_turn() {
+    let (_, store, _, rooms) = hotel();
+    write_only(rooms.command("room").run(book(1)));
+    let decisions = Cell::new(0);
+    let mut refused = Task::pending(rooms.command("room").run(|room| {
+        decisions.set(decisions.get() + 1);
+        book(1)(room)
+    }));
+    store.maintain().unwrap();
+    let (has_turn, may_end) = (Barrier::new(2), Barrier::new(2));
+    std::thread::scope(|scope| {
+        let decide = |room: &Room| {
+            has_turn.wait();
+            may_end.wait();
+            nothing(room)
+        };
+        let rooms = &rooms;
+        scope.spawn(move || rooms.execute("room", decide).unwrap());
+        has_turn.wait();
+        let answer = refused.run();
+        may_end.wait();
+        assert!(answer.is_none() && decisions.get() == 1);
+    });
+    assert_eq!(refused.finish().unwrap_err().to_string(), "taken");
+}
+
+#[test]
+fn a_burst_of_tasks_holds_a_limited_number_of_states() {
+    let (_, store, events, rooms) = hotel();
+    let command = |day| Task::pending(rooms.command("room").run(book(day)));
+    let mut tasks = Vec::from_iter((1..200).map(command));
+    store.maintain().unwrap();
+    assert_eq!(events.version("room").unwrap(), 130);
+    until(|| {
+        store.maintain().unwrap();
+        tasks.retain_mut(|task| task.run().is_none());
+        tasks.is_empty()
+    });
+    assert_eq!(events.version("room").unwrap(), 200);
+}
+
+#[test]
+fn a_stream_that_begins_again_after_its_key_is_deleted_gets_snapshots_again() {
+    static SAVED: AtomicU64 = AtomicU64::new(0);
+    #[derive(Clone, Default)]
+    struct Counted;
+    impl Aggregate for Counted {
+        type Event = ();
+        fn apply(&mut self, (): &()) {}
+        fn encode((): &()) -> Event {
+            entry("counted")
+        }
+        fn decode(_: &RecordedEvent) -> Result<(), CodecError> {
+            Ok(())
+        }
+        fn save(&self) -> Option<Vec<u8>> {
+            SAVED.fetch_add(1, SeqCst);
+            Some(Vec::new())
+        }
+    }
+    let (keys, _store, events) = diaries(TopicConfig::default().encrypted());
+    let counters = events.aggregates::<Counted>().snapshots("counters", 3).unwrap();
+    for _life in 0..2 {
+        for _ in 0..6 {
+            counters.execute("bob", |_| Ok::<_, Error>([()])).unwrap();
+        }
+        assert_eq!(SAVED.swap(0, SeqCst), 2);
+        keys.forget("bob").unwrap();
+    }
 }
