@@ -4,6 +4,8 @@ use super::Groups;
 use super::codec::OffsetValue;
 use super::offsets::Change;
 use super::replay::StoredOffsets;
+use super::slowest::is_idle;
+use crate::base::checked_clock::CheckedTime;
 use crate::base::error::Result;
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
@@ -61,19 +63,25 @@ impl Groups {
         self.log_to_write(&*self.cell(&first.group)?).map(drop)
     }
 
-    /// Stores the positions durably, for a topic that is about to appear. They get the time `commit_ms`, because
-    /// with their old times they could expire at once.
+    /// Stores the positions durably, for a topic that is about to appear. They get the present time, because with
+    /// their old times they could expire at once. But an idle group may have missed tombstones, which only the age of
+    /// its offset tells.
     pub(crate) fn store_positions(
         &self,
         topic: &str,
         positions: &[GroupInTopic],
-        commit_ms: i64,
+        is_compacted: bool,
+        now: CheckedTime,
     ) -> Result<()> {
+        let commit_ms = |value: &OffsetValue| {
+            let keeps_time = is_compacted && !self.retention.is_set && is_idle(value, &now);
+            if keeps_time { value.commit_ms } else { now.now_ms }
+        };
         let topic: Arc<str> = topic.into();
         let to_change = |(partition, value): &(i32, OffsetValue)| Change::Offset {
             topic: Arc::clone(&topic),
             partition: *partition,
-            value: Some(OffsetValue { commit_ms, ..value.clone() }),
+            value: Some(OffsetValue { commit_ms: commit_ms(value), ..value.clone() }),
         };
         for GroupInTopic { group, offsets } in positions {
             self.rewrite(&*self.cell(group)?, |_| Ok(offsets.iter().map(to_change).collect()))?;

@@ -176,6 +176,26 @@ fn a_group_that_has_missed_a_tombstone_gets_an_error_until_it_seeks() {
     assert_eq!(group.catch_up(["t"], |_| Ok(())).unwrap(), 0);
 }
 
+#[test]
+fn a_group_learns_of_a_missed_tombstone_also_after_a_restore_and_with_a_clock_that_is_behind() {
+    let disk = SimDisk::new(1);
+    let (store, clock) = open(&disk, compacted());
+    send(&store, row("k").value("v"));
+    store.group("g").catch_up(["t"], |_| Ok(())).unwrap();
+    send(&store, row("k"));
+    (0..12).for_each(|_| compact_for_days(&store, &clock));
+    store.checkpoint("/copy").unwrap();
+    store.delete_topic("t").unwrap();
+    store.restore_topic("t", &manual(&clock).disk(&disk).open_read_only("/copy").unwrap()).unwrap();
+    assert_missed(store.group("g").catch_up(["t"], |_| Ok(())));
+    store.close().unwrap();
+
+    for boot_ms in [0, 1_750_000_000_000] {
+        let store = manual(&ManualClock::new(boot_ms)).disk(&disk.kill()).open("/s").unwrap();
+        assert_missed(store.group("g").catch_up(["t"], |_| Ok(())));
+    }
+}
+
 /// A program that copies the keys of `t`.
 struct KeyCopy {
     /// The name of its group or its file. Without either it keeps its consumer.
