@@ -606,3 +606,17 @@ fn a_stream_that_begins_again_after_its_key_is_deleted_gets_snapshots_again() {
         keys.forget("bob").unwrap();
     }
 }
+
+#[test]
+fn commands_without_events_hold_no_state_each_behind_many_unsynced_events() {
+    let (_, store, _, rooms) = hotel();
+    write_only(rooms.command("room").run(|_| Ok::<_, Error>(vec![Change::Cleared; 200])));
+    let decisions = Cell::new(0);
+    let decide = |room: &Room| {
+        decisions.set(decisions.get() + 1);
+        nothing(room)
+    };
+    let tasks = (0..10).map(|_| Task::pending(rooms.command("room").run(decide))).collect();
+    assert_eq!(decisions.get(), 1);
+    assert!(after_one_sync(&store, tasks).into_iter().all(|outcome| outcome.unwrap().version() == 201));
+}
