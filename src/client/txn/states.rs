@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::codec::{self, StateValue};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, if_found};
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::format::record::fields::{Malformed, partition_of};
@@ -131,8 +131,13 @@ impl States {
 
     /// Returns the logs of all partitions in the directory.
     pub(super) fn logs(&self) -> Result<Vec<Arc<Log>>> {
-        let known = self.topics.known(STATE_TOPIC).ok();
-        Topics::internal_logs(if known.is_some() { known } else { self.topics.find(STATE_TOPIC)? }).collect()
+        let mut topic = self.topics.known(STATE_TOPIC).ok();
+        // Most stores never have the topic, and each poll asks. A look for its directory costs least.
+        let first_dir = || self.env.root.join(format!("{STATE_TOPIC}-0"));
+        if topic.is_none() && if_found(self.env.storage.list(&first_dir()))?.is_some() {
+            topic = self.topics.find(STATE_TOPIC)?;
+        }
+        Topics::internal_logs(topic).collect()
     }
 
     /// Reads the last committed record of every id, in all partitions. Damaged partitions and records are skipped, and
