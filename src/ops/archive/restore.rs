@@ -513,7 +513,7 @@ impl Restorer<'_> {
     fn fill(&self, mut catalog: Catalog, progress: &Progress) -> Result<()> {
         self.write_segments(progress)?;
         self.write_small_and_derived_files(&catalog)?;
-        catalog.write(self.target.storage.as_ref())?;
+        catalog.write_both(self.target.storage.as_ref())??;
         self.write_offset_files()
     }
 
