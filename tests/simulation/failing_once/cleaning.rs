@@ -90,7 +90,8 @@ fn erasing_records_that_are_in_the_journal() {
 fn deleting_a_topic_and_creating_it_again() {
     let site = Site::with(small(), &["a"]);
     site.store().group("g").commit_offsets([("t", 0, 1)]).unwrap();
-    Sweep::on(site.closed()).with_optional(18).run(|site| {
+    // The second change of the catalog repeats a failed write of its copy.
+    Sweep::on(site.closed()).with_optional(20).run(|site| {
         if site.store().topic("t").is_ok_and(|topic| topic.partitions() == 1) {
             site.store().delete_topic("t")?;
         }

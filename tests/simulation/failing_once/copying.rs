@@ -69,7 +69,8 @@ fn restoring_a_topic_from_a_checkpoint() {
     let site = Site::with(small(), &["a", "b", "c"]);
     site.store().checkpoint(COPY).unwrap();
     site.store().delete_topic("t").unwrap();
-    Sweep::on(site.closed()).with_optional(1).run(|site| {
+    // The second change of the catalog repeats a failed write of its copy.
+    Sweep::on(site.closed()).with_optional(6).run(|site| {
         if site.is_retry && site.store().topic("t").is_ok() {
             return Ok(());
         }

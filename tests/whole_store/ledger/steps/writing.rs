@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logstead::writing::Writer;
-use logstead::{Acks, Delivery, Partition, Producer, ProducerConfig, Receipt, Record, Topic};
+use logstead::{Acks, Delivery, ErrorKind, Partition, Producer, ProducerConfig, Receipt, Record, Topic};
 
 use super::{Step, step, transactions};
 use crate::ledger::entries::{Certainty, Id, Place, Policy, Sender, TopicNumber};
@@ -269,6 +269,14 @@ fn last_offset(world: &mut World, dice: &mut Dice) -> Outcome {
     let partition = world.any_partition(dice, number);
     let named = world.handles.producers.get(&SLOT_OF_NAMED).filter(|_| world.has(Switch::NamedProducer));
     let last = named.ok_or(Stop::Impossible)?.handle.last_offset(name, partition);
+    // The manual says that the call is refused in a topic in which the name commits transactions.
+    let is_refused =
+        last.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::InvalidConfig { .. }));
+    if is_refused
+        && world.ledger.entries_in(number).any(|entry| matches!(entry.sender, Sender::Transaction(_)))
+    {
+        return Err(Stop::Refused);
+    }
     let last = world.call(&format!("{name}-{partition}"), last)?;
     // `last_offset` tells the program which records were lost, so the check for gaps starts a new sequence here.
     let sender = Sender::Named(world.next_number());
