@@ -354,6 +354,8 @@ struct State {
     run_from_ms: Option<i64>,
     /// The latest step, if it was a step forward within this run.
     jump: Option<Gap>,
+    /// The program has said that the clock is right, and it has made no step since.
+    is_trusted: bool,
     /// Counts the changes of `history` other than the passing of time.
     changes: u64,
     /// The value of `changes` and the wall-clock time that are saved.
@@ -364,7 +366,8 @@ impl State {
     /// Begins a run with its first reading.
     fn new(history: History, is_saved: bool, now: Reading) -> State {
         let saved = is_saved.then_some((0, history.latest.wall_ms));
-        let mut state = State { history, run_from_ms: None, jump: None, changes: 0, saved };
+        let mut state =
+            State { history, run_from_ms: None, jump: None, is_trusted: false, changes: 0, saved };
         state.note(now);
         state
     }
@@ -390,6 +393,7 @@ impl State {
                 self.history.step_back(Fall { from_ms, to_ms: now.wall_ms }, lowest_ms, slack_ms);
             }
             self.jump = (is_same_run && is_forward).then(|| Gap::general(from_ms, now.wall_ms));
+            self.is_trusted = false;
             self.changes += 1;
         }
         self.run_from_ms = Some(self.run_from_ms.map_or(lowest_ms, |ms| ms.min(lowest_ms)));
@@ -446,7 +450,9 @@ impl CheckedClock {
         }
         let recent_jump = state.jump.filter(|jump| now.wall_ms.saturating_sub(jump.end_ms) < RECENT_MS);
         let ahead_ms = recent_jump.map_or(0, |jump| jump.len_ms.unsigned_abs());
-        CheckedTime { ahead_ms, ..state.history.time(now.wall_ms) }
+        let time = state.history.time(now.wall_ms);
+        let latest_ms = if state.is_trusted { time.now_ms } else { time.latest_ms };
+        CheckedTime { latest_ms, ahead_ms, ..time }
     }
 
     /// Takes the wall clock for right, and the general gaps for time that has passed.
@@ -455,6 +461,7 @@ impl CheckedClock {
         let mut state = self.0.lock();
         state.history.gaps.retain(Gap::is_limited);
         state.jump = None;
+        state.is_trusted = true;
         state.changes += 1;
     }
 
