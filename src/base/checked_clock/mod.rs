@@ -247,7 +247,7 @@ impl History {
             let last_ms = behind.shown.last_ms.max(from_ms).saturating_add(UNSAVED_MS);
             Times { last_ms, ..behind.shown }
         });
-        // What this run has written gets a limited gap too, and so keeps its real age if the clock is trusted.
+        // `trust` drops only general gaps. This limited one remains, so the writes before the step do not look old.
         if let Some(times) = since_fall.or(of_run) {
             self.add(Gap { times, ..Gap::general(from_ms, to_ms) });
         }
@@ -259,8 +259,8 @@ impl History {
     fn step_back(&mut self, fall: Fall, lowest_ms: i64, slack_ms: i64) {
         let len_ms = fall.from_ms.saturating_sub(fall.to_ms);
         let is_long_enough = |gap: &&Gap| !gap.is_limited() && gap.len_ms >= len_ms.saturating_sub(slack_ms);
-        let corrected =
-            self.gaps.iter().rfind(is_long_enough).filter(|_| self.behind_at(fall.from_ms).is_none());
+        let was_behind = self.behind_at(fall.from_ms).is_some();
+        let corrected = if was_behind { None } else { self.gaps.iter().rfind(is_long_enough) };
         let corrected_end_ms = corrected.map(|gap| gap.end_ms);
         self.fall_behind(fall, lowest_ms);
         let Some(end_ms) = corrected_end_ms else { return };
@@ -291,7 +291,9 @@ impl History {
     fn time(&self, now_ms: i64) -> CheckedTime {
         let mut gaps = std::array::from_fn(|at| self.gaps.get(at).copied().unwrap_or_default());
         // The gaps themselves stay as they are, for a clock that returns.
-        if let Some(fall) = self.fallen.filter(|_| self.behind.is_some()) {
+        if self.behind.is_some()
+            && let Some(fall) = self.fallen
+        {
             History::end_gaps_by(&mut gaps, fall.to_ms);
         }
         let is_recent = |behind: &Behind| now_ms.saturating_sub(behind.shown.first_ms) < RECENT_MS;

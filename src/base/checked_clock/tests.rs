@@ -104,7 +104,7 @@ impl Machine {
             let age_ms = now.age_ms(write.dated_ms).unwrap_or(0);
             let real_age_ms = self.real_ms - write.real_ms;
             assert!(age_ms <= real_age_ms + 2 * TOLERANCE_MS, "early with seed {seed}: {:?}", self.checked);
-            if let Some(gap_ms) = write.longest_gap_ms.filter(|_| is_right) {
+            if is_right && let Some(gap_ms) = write.longest_gap_ms {
                 assert!(age_ms >= real_age_ms - gap_ms, "late with seed {seed}: {:?}", self.checked);
             }
         }
@@ -155,15 +155,19 @@ fn one_error_makes_nothing_look_old_however_long_it_lasts() {
         for step in 0..30 {
             if step == wrong_at || step == right_at {
                 let error_ms = if step == wrong_at { error_ms } else { 0 };
-                match random.bool() {
-                    true => machine.set_error(error_ms),
-                    false => machine.reopen(any_span(random), error_ms, 0),
+                let is_within_run = random.bool();
+                if is_within_run {
+                    machine.set_error(error_ms);
+                } else {
+                    machine.reopen(any_span(random), error_ms, 0);
                 }
             } else {
                 machine.live(random);
             }
             if step >= wrong_at {
-                machine.writes.iter_mut().for_each(|write| write.longest_gap_ms = None);
+                for write in &mut machine.writes {
+                    write.longest_gap_ms = None;
+                }
             }
             machine.check_and_write(seed);
         }

@@ -49,7 +49,8 @@ fn race(before: impl FnOnce(&SimDisk)) -> (Vec<Result<(u64, bool), Error>>, usiz
     before(&disk);
     let decisions = std::sync::Arc::new(AtomicUsize::new(0));
     let buyer = |_| {
-        let (sales, decisions) = (sales.clone(), decisions.clone());
+        let sales = sales.clone();
+        let decisions = decisions.clone();
         let partition = store.topic("tickets").unwrap().partition(0).unwrap();
         shuttle::thread::spawn(move || {
             let (sold, has_bought) = buy(&sales, &decisions)?;

@@ -20,7 +20,7 @@ use super::room::{Change, Failure, Room, book, open_manual};
 use crate::tasks::{Task, poll_and_drop};
 use crate::waiting::until;
 
-/// Opens an event store whose stream `room` has the committed booking of day 0.
+/// Opens an event store, and commits one event to the stream `room`: a booking for day 0.
 fn hotel() -> (SimDisk, Store, Events, Aggregates<Room>) {
     let disk = SimDisk::new(1);
     let (store, events) = open_manual(&disk);
@@ -346,7 +346,7 @@ fn a_task_whose_refusal_is_overturned_again_and_again_gets_an_answer() {
         decisions.set(decisions.get() + 1);
         book(0)(room)
     }));
-    // Whenever the guest looks, the room is free after the committed events, and taken after the written ones.
+    // Before each poll of `guest`, a committed event frees the room, and an uncommitted event books it again.
     let answer = (0..10).find_map(|_| {
         poll_and_drop(rooms.command("room").run(clear));
         store.maintain().unwrap();
