@@ -38,6 +38,8 @@ pub enum TopicRole {
     Timers,
     /// Which letters of a dead-letter topic were sent back.
     SentBack,
+    /// The letters that were sent back to a group. The name has no owner.
+    Returns,
     /// How far the command has written an input to a topic.
     Position,
 }
@@ -81,6 +83,7 @@ impl TopicRole {
             Self::Deadlines => (Form::OwnerTextAny, ".deadlines."),
             Self::Timers => (Form::OwnerText, ".timers"),
             Self::SentBack => (Form::OwnerText, ".sent-back"),
+            Self::Returns => (Form::OwnerTextAny, "__returns."),
             Self::Position => (Form::OwnerTextAny, ".position."),
         }
     }

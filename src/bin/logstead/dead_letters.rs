@@ -12,8 +12,8 @@ use crate::when::Times;
 
 /// List the records of a dead-letter topic with their causes, or send them back
 ///
-/// --send-back stores each record again in the partition from which it came, for the group that has given it up.
-/// Each is sent once, also if the command is repeated or interrupted. The dead letters stay, and are listed as sent.
+/// --send-back gives each record to the group that has given it up, and to no other. Each letter is sent once, also if
+/// the command is repeated or interrupted. The letters stay, and are listed as sent.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead -d data dead-letters orders.dead
@@ -30,9 +30,12 @@ pub(crate) struct DeadLetters {
     /// Only the letters at these offsets of the dead-letter topic
     #[arg(long, value_name = "N", value_delimiter = ',')]
     offset: Vec<i64>,
-    /// Store the records again in the topics from which they came
+    /// Give the records to their groups again
     #[arg(long)]
     send_back: bool,
+    /// Give them to this group instead, for example after a renaming
+    #[arg(long, value_name = "GROUP", requires = "send_back")]
+    to_group: Option<String>,
 }
 
 impl DeadLetters {
@@ -65,7 +68,10 @@ impl DeadLetters {
     }
 
     fn letters(&self, store: &Store) -> logstead::Result<DeadLetterTopic> {
-        let letters = store.dead_letters(&self.topic)?;
+        let mut letters = store.dead_letters(&self.topic)?;
+        if let Some(group) = &self.to_group {
+            letters = letters.to_group(group);
+        }
         if self.partition.is_empty() {
             Ok(letters)
         } else {
@@ -133,7 +139,7 @@ impl DeadLetters {
         output::table([">PARTITION", ">OFFSET", "FROM", "TIME", "GROUP", "SENT BACK", "CAUSE"], rows)
     }
 
-    /// Sends the letters that `is_chosen` accepts back to their topics, and reports those that are unreadable or
+    /// Sends the letters that `is_chosen` accepts back to their groups, and reports those that are unreadable or
     /// refused.
     fn send(
         &self,
@@ -148,7 +154,7 @@ impl DeadLetters {
         // If another program has the store open, ask that program through the inbox to send the letters. The inbox
         // reads all partitions, so they are filtered here. `letters` is already limited to the selected partitions.
         let report = if inbox.is_beside() {
-            inbox.send_back_if(&self.topic, |letter| {
+            inbox.send_back_to(&self.topic, self.to_group.as_deref(), |letter| {
                 is_selected_partition(letter.record().partition()) && is_chosen(letter)
             })?
         } else {

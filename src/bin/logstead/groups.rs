@@ -3,6 +3,7 @@
 use std::str::FromStr;
 
 use logstead::groups::{GroupLag, OffsetMove, PartitionLag, ResetPlan, ResetTo};
+use logstead::inspect::TopicRole;
 use logstead::{ErrorKind, Store};
 use serde_json::json;
 
@@ -135,7 +136,8 @@ fn lag_table(lag: &GroupLag) -> Done {
 
 /// Move a group to other offsets; only shows the moves, unless --execute is given
 ///
-/// A group whose consumers are running is moved only with --force.
+/// A group whose consumers are running is moved only with --force. After a move forward, the later records that a pool
+/// has finished stay finished. To give up one record that fails in a running program, use "logstead skip".
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead -d data reset billing --to earliest            show what would change
@@ -196,6 +198,8 @@ impl Reset {
         if topics.is_empty() {
             topics.extend(group.committed()?.into_iter().map(|(at, _)| at.topic.to_string()));
             topics.dedup();
+            // The letters that were sent back stay as they are.
+            topics.retain(|topic| !TopicRole::Returns.fits_for(topic, ""));
         }
         if topics.is_empty() {
             let group = self.group.clone();

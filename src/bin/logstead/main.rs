@@ -20,6 +20,7 @@ mod dead_letters;
 mod decode;
 mod dump_log;
 mod events;
+mod failures;
 mod groups;
 mod keys;
 mod owners;
@@ -246,6 +247,8 @@ enum Command {
     Groups(groups::Groups),
     Lag(groups::Lag),
     Reset(groups::Reset),
+    Failures(failures::Failures),
+    Skip(failures::Skip),
     DeadLetters(dead_letters::DeadLetters),
     #[command(flatten)]
     Timers(timers::TimersCommand),
@@ -307,6 +310,8 @@ fn main() -> ExitCode {
         Command::Groups(command) => command.run(&common),
         Command::Lag(command) => command.run(&common),
         Command::Reset(command) => command.run(&common),
+        Command::Failures(command) => command.run(&common),
+        Command::Skip(command) => command.run(&common),
         Command::Events(command) => command.run(&common),
         Command::Views(command) => command.run(&common),
         Command::DeadLetters(command) => command.run(&common),

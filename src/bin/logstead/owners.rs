@@ -21,7 +21,7 @@ pub(crate) enum Owner {
     /// It has the events, a view, snapshots or deadlines of this event store.
     EventStore(String),
     Application(String),
-    /// It has offsets of groups, transactions, or the key of the store.
+    /// It has offsets or returned letters of groups, transactions, or the key of the store.
     Store,
 }
 
@@ -49,7 +49,7 @@ impl Owners {
     /// Returns the owner of a topic. If its name fits several, the store comes first, then an event store, an
     /// application, and another topic.
     pub(crate) fn owner(&self, topic: &str) -> Owner {
-        if OF_THE_STORE.iter().any(|role| role.fits(topic)) {
+        if OF_THE_STORE.iter().any(|role| role.fits(topic)) || TopicRole::Returns.fits_for(topic, "") {
             return Owner::Store;
         }
         if self.event_stores.iter().any(|name| name == topic) {

@@ -1,4 +1,4 @@
-//! The rule for topics to which the library sends a stored record later: that of a timer, or of a dead letter.
+//! The rule for topics to which the library sends a stored record later: that of a timer, or of a request.
 
 use crate::{ErrorKind, Result, Topic};
 

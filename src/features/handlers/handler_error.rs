@@ -129,6 +129,12 @@ impl HandlerError {
         self.kind
     }
 
+    /// Describes the error without quoting a record.
+    pub(crate) fn without_data(&self) -> String {
+        let of_type = || format!("an error of the type {}, whose text only the program shows", self.kind);
+        self.cause().map_or_else(of_type, crate::Error::without_data)
+    }
+
     /// The first errors that caused this one, the most direct cause first.
     pub(crate) fn causes(&self) -> impl Iterator<Item = &(dyn Error + 'static)> {
         std::iter::successors(self.error.source(), |&error| error.source()).take(CAUSES_MAX)

@@ -4,6 +4,8 @@
 //! Invariant: a writer lists a record here before it checks that the record still exists, and until the copy is stored.
 //! So the copy of an erased record is either never written, or stored before the erasure searches for it.
 
+use std::collections::BTreeMap;
+
 use parking_lot::{Condvar, Mutex};
 
 use crate::base::sync::{Arc, AtomicU64, Ordering};
@@ -15,7 +17,8 @@ type Place = (String, i32, Offset);
 
 #[derive(Default)]
 pub(crate) struct LettersInFlight {
-    records: Mutex<Vec<Place>>,
+    /// How often each record is listed.
+    records: Mutex<BTreeMap<Place, usize>>,
     stored: Condvar,
     /// Grows whenever letters may have been sent back, before they leave the list.
     sent_back: AtomicU64,
@@ -38,7 +41,7 @@ impl LettersInFlight {
     pub(crate) fn begin(store: &Store, record: &RecordRef<'_>) -> Result<LetterInFlight> {
         let all = LettersInFlight::of(store)?;
         let record = (record.topic().to_owned(), record.partition(), record.offset());
-        all.records.lock().push(record.clone());
+        *all.records.lock().entry(record.clone()).or_default() += 1;
         Ok(LetterInFlight { all, record })
     }
 
@@ -61,9 +64,9 @@ impl LettersInFlight {
     ) -> Result<()> {
         let all = LettersInFlight::of(store)?;
         let listed = all.records.lock().clone();
-        for record in listed.iter().filter(|(name, _, _)| name == topic) {
+        for record in listed.keys().filter(|(name, _, _)| name == topic) {
             if is_gone(record.1, record.2)? {
-                all.stored.wait_while(&mut all.records.lock(), |records| records.contains(record));
+                all.stored.wait_while(&mut all.records.lock(), |records| records.contains_key(record));
             }
         }
         Ok(())
@@ -84,8 +87,8 @@ pub(crate) fn was_removed(store: &Store, record: &RecordRef<'_>) -> bool {
 impl Drop for LetterInFlight {
     fn drop(&mut self) {
         let mut records = self.all.records.lock();
-        if let Some(index) = records.iter().position(|record| *record == self.record) {
-            records.swap_remove(index);
+        if let Some((record, count @ 2..)) = records.remove_entry(&self.record) {
+            records.insert(record, count - 1);
         }
         self.all.stored.notify_all();
     }

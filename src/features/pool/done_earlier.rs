@@ -4,6 +4,7 @@
 
 use super::done_ahead::{DoneAhead, LastDone, StoredDoneList};
 use super::done_topic;
+use crate::client::group::returns::is_returns;
 use crate::{Error, Group, Result, TopicPartition};
 
 /// Reads the done list in `metadata`, or in the separate topic to which `metadata` refers. `report` gets the errors.
@@ -35,7 +36,9 @@ pub(super) fn topic_checksum(group: &Group, name: &TopicPartition) -> Option<u32
 /// the topic is the same.
 fn has_batch(group: &Group, name: &TopicPartition, last: &LastDone) -> Result<bool> {
     let partition = group.store().topic(&name.topic)?.raw_partition(name.partition)?;
+    // The records of a return topic are not stored as the pool gets them.
+    let has_other_batches = partition.was_rewritten()? || is_returns(&name.topic);
     Ok(last.offset < partition.try_log_start_offset()?
         || partition.get(last.offset)?.is_some_and(|record| record.batch_crc() == last.sum)
-        || partition.was_rewritten()? && last.topic.is_some() && last.topic == topic_checksum(group, name))
+        || has_other_batches && last.topic.is_some() && last.topic == topic_checksum(group, name))
 }

@@ -8,7 +8,6 @@ use super::done_ahead::DoneAhead;
 use super::early_writes::Pace;
 use super::schedule::own_key;
 use super::{done_earlier, done_topic};
-use crate::client::group::DONE_AHEAD;
 use crate::groups::{GroupMetadata, OffsetAndMetadata};
 use crate::{Consumer, Error, Group, Offset, RecordRef, Result, TopicPartition};
 
@@ -120,22 +119,6 @@ impl StoredPosition {
             self.ahead.write(&mut metadata, read.clone(), &mut self.open.iter().copied());
         }
         (OffsetAndMetadata::from(read.start).metadata(metadata), stored_bytes)
-    }
-}
-
-/// Returns `next` as an offset to commit, with the done list of an `earlier` one if that has records from there on.
-pub(crate) fn with_done_list_of(
-    group: &Group,
-    name: &TopicPartition,
-    earlier: &OffsetAndMetadata,
-    next: Offset,
-) -> OffsetAndMetadata {
-    let offset = OffsetAndMetadata::from(next);
-    let is_needed = load_list(group, name, &earlier.metadata).is_some_and(|list| list.has_any_from(next));
-    // The ranges of a list do not depend on the committed offset, so its text stays valid with a later one.
-    match earlier.metadata.find(DONE_AHEAD) {
-        Some(start) if is_needed => offset.metadata(&earlier.metadata[start..]),
-        _ => offset,
     }
 }
 

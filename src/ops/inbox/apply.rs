@@ -3,16 +3,18 @@
 use std::collections::{HashMap, HashSet};
 
 use super::format::{
-    Answer, NewOffset, OffsetAdvance, Op, Outcome, Request, Target, TargetPartition, refused,
+    Answer, NewOffset, OffsetAdvance, Op, OtherFailure, Outcome, Request, Target, TargetPartition, refused,
 };
 use super::records;
 use super::repeat::{self, Repeat};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::failures::{Failure, Work};
 use crate::base::limits::REQUEST_ITEMS_MAX;
 use crate::base::sync::Arc;
+use crate::base::sys::now_ms;
 use crate::base::types::TopicRole;
 use crate::topic::TopicInner;
-use crate::{Group, ProducerConfig, Store, TopicConfig};
+use crate::{Group, ProducerConfig, Store, Topic, TopicConfig};
 
 /// Executes a request and classifies its outcome. A repeated request is first checked against the current state.
 pub(super) fn carry_out(store: &Store, request: &Request) -> Outcome {
@@ -77,16 +79,25 @@ fn administer(store: &Store, op: &Op) -> Result<Answer> {
         Op::DeleteRecords { topic, partition, before } => {
             Answer::Start { offset: store.delete_records(topic.find(store)?.name(), *partition, *before)? }
         }
-        Op::SendBack { topic, letters } => {
+        Op::SendBack { topic, letters, group } => {
             let chosen: Option<HashSet<_>> =
                 letters.as_ref().map(|letters| letters.iter().copied().collect());
-            let mut report = store.dead_letters(topic.find(store)?.name())?.send_back_if(|letter| {
+            let mut topic = store.dead_letters(topic.find(store)?.name())?;
+            if let Some(group) = group {
+                topic = topic.to_group(group);
+            }
+            let mut report = topic.send_back_if(|letter| {
                 let place = (letter.record().partition(), letter.record().offset());
                 chosen.as_ref().is_none_or(|chosen| chosen.contains(&place))
             })?;
             report.refused.truncate(REQUEST_ITEMS_MAX);
             report.unreadable.truncate(REQUEST_ITEMS_MAX);
             Answer::SentBack { report }
+        }
+        Op::Failures => failures(store),
+        Op::Skip { group, place, offset } => {
+            store.group(group).skip(place.topic.find(store)?.name(), place.partition, *offset)?;
+            Answer::Done
         }
         Op::CancelTimer { topic, id } => {
             Answer::Found { was_found: store.cancel_timer(&topic.find(store)?, id)? }
@@ -106,6 +117,36 @@ fn administer(store: &Store, op: &Op) -> Result<Answer> {
         Op::OpenProducer { name, topic } => open_producer(store, name, topic)?,
         Op::ForgetProducer { name } => store.forget_producer(name).map(|_| Answer::Done)?,
     })
+}
+
+/// Lists what is failing, without data of encrypted topics.
+fn failures(store: &Store) -> Answer {
+    let is_plain = |topic: &Topic| !topic.settings().get_encrypted();
+    let are_all_plain = store.topics().iter().all(is_plain);
+    let describe = |failure: Failure| {
+        // An error can quote a record of another topic than it names, as that of a deadline does.
+        let cause = if are_all_plain { failure.error.to_string() } else { failure.error.without_data() };
+        OtherFailure {
+            work: failure.work.to_string(),
+            place: failure.place,
+            since_ms: failure.since_ms,
+            cause,
+        }
+    };
+    let mut others = Vec::from_iter(store.failures().current().into_iter().map(describe));
+    // The failure that hides the groups must not hide the others.
+    let mut records = store.failing_records().unwrap_or_else(|error| {
+        others.push(describe(Failure {
+            work: Work::Groups,
+            place: String::new(),
+            since_ms: now_ms(),
+            error,
+        }));
+        Vec::new()
+    });
+    records.truncate(REQUEST_ITEMS_MAX);
+    others.truncate(REQUEST_ITEMS_MAX);
+    Answer::Failures { records, others }
 }
 
 /// Commits offsets for a group. A forced commit is refused for the group of a stream application.

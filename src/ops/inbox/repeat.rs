@@ -73,7 +73,9 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
             ));
         }
         // These do whatever is due when they run, and can be partly done after any error.
-        Op::SendBack { .. } | Op::Compact { .. } | Op::Retention => Repeat::AsFirst,
+        Op::SendBack { .. } | Op::Compact { .. } | Op::Retention | Op::Failures => Repeat::AsFirst,
+        // A record that an earlier attempt has skipped is not failing any more.
+        Op::Skip { .. } => Repeat::MayBeDone,
         // Only the command line tool uses the names of these producers, so nothing of the program is overwritten.
         Op::OpenProducer { .. } | Op::ForgetProducer { .. } => Repeat::MayBeDone,
     })

@@ -227,7 +227,9 @@ impl Server {
                         Ok(Ok(parts)) => sends.push((id, parts)),
                         Ok(Err(outcome)) | Err(outcome) => self.answer(id, &outcome),
                     },
-                    Op::Compact { .. } | Op::Retention | Op::SendBack { .. } if self.has_free_thread() => {
+                    Op::Compact { .. } | Op::Retention | Op::SendBack { .. } | Op::Skip { .. }
+                        if self.has_free_thread() =>
+                    {
                         self.carry_out_on_new_thread(id, request);
                     }
                     _ => self.carry_out(id, &request),
