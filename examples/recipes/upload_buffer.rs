@@ -10,10 +10,12 @@
 //! it more than the buffer, because the headers of a dead letter take several hundred bytes. Both must fit on the disk:
 //! without space for a dead letter, the pool keeps retrying that reading, and later ones wait.
 //!
+//! In an outage of more than 36 hours, a few readings become dead letters too. They are uploaded when it has ended.
+//!
 //! To spare flash memory, raise `flush.ms` and `batch_wait`. `examples/uploader.rs` runs such a buffer through outages
 //! and kills.
 
-use logstead::pool::{HandlerError, OrderBy, PoolConfig, SendBackReport, WorkerPool};
+use logstead::pool::{HandlerError, OrderBy, PoolConfig, WorkerPool};
 use logstead::{Producer, Record, Result, Store, TopicConfig};
 use std::time::Duration;
 
@@ -38,21 +40,6 @@ fn start_uploads(
     })
 }
 
-/// Sends the refused readings to the buffer again, in rounds. Each commit of the pool frees space for the next round.
-fn send_refused_again(store: &Store, pool: &WorkerPool) -> Result<SendBackReport> {
-    let letters = store.dead_letters("upload.dead")?;
-    // A reading that is refused again becomes a new letter, which this call leaves alone.
-    let end = store.topic("upload.dead")?.partition(0)?.try_high_watermark()?;
-    loop {
-        let report = letters.send_back_if(|letter| letter.record().offset() < end)?;
-        let lacks_room = report.refused.iter().any(|letter| letter.error.is_full());
-        if !lacks_room || !pool.wait_caught_up(Duration::from_secs(600))? {
-            return Ok(report);
-        }
-        std::thread::sleep(Duration::from_secs(1));
-    }
-}
-
 /// Returns `false` if the reading is lost because the disk is full. The device goes on measuring.
 fn store_reading(producer: &Producer, value: &str) -> Result<bool> {
     match producer.send_all([Record::to("readings").value(value)]) {
@@ -69,7 +56,8 @@ fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
     assert!(pool.wait_caught_up(Duration::from_secs(30))?); // returns the error if the pool has ended
     let progress = pool.progress();
     println!("{} readings were refused, {} dropped or damaged", progress.dead_lettered, progress.missed);
-    assert!(send_refused_again(&store, &pool)?.refused.is_empty()); // when the server takes them again
+    // When the server takes them again:
+    assert!(store.dead_letters("upload.dead")?.send_back()?.refused.is_empty());
     pool.stop()?;
     Ok(store.close()?)
 }

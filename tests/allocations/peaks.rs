@@ -443,6 +443,7 @@ pub(super) fn add_letters(store: &Store, topic: &Topic, offsets: Range<usize>, v
             header("__connect.errors.partition", "0"),
             header("__connect.errors.offset", &offset),
             header("__connect.errors.timestamp", "1"),
+            header("__connect.errors.connector.name", "g"),
         ];
         producer.send(Record::to(topic).value(value).headers(&origin)).unwrap();
     }

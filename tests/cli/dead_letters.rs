@@ -26,6 +26,18 @@ fn fail(store: &Store, group: &str) {
     pool.stop().unwrap();
 }
 
+/// Returns the values of `t` that wait for a group, in descending order.
+fn returned(store: &Store, group: &str) -> Vec<String> {
+    let mut values = Vec::new();
+    let take = |record: logstead::RecordRef<'_>| {
+        values.push(String::from_utf8(record.value().unwrap().to_vec())?);
+        Ok(())
+    };
+    store.group(group).catch_up(["t"], take).unwrap();
+    values.sort_by(|a, b| b.cmp(a));
+    values
+}
+
 #[test]
 fn dead_letters_are_listed_and_sent_back_once_as_they_were() {
     let shell = Shell::new();
@@ -52,15 +64,18 @@ fn dead_letters_are_listed_and_sent_back_once_as_they_were() {
         &shell.good(&line(vec![])),
         &["t-0 at 0", "billing", "no price", "t-1 at 0", "audit", "no room"],
     );
-    assert_eq!(shell.json(&line(vec!["--cause", "price", "--send-back"]))["sent"], 1);
+    assert_eq!(shell.json(&line(vec!["--cause", "price", "--send-back"]))["sent"], 2);
     for letter in shell.json(&line(vec![])).as_array().unwrap() {
         assert_eq!(letter["sent_back"], letter["cause"] == "no price");
     }
-    assert_eq!(shell.json(&line(vec!["--send-back"]))["sent"], 1);
+    assert_eq!(shell.json(&line(vec!["--send-back", "--to-group", "billing"]))["sent"], 1);
     assert_eq!(shell.good(&line(vec!["--send-back"])), "sent back 0 records; 4 were sent before\n");
-    let after =
-        stored(&options().open_read_only(shell.store()).unwrap(), "t", IsolationLevel::ReadUncommitted);
-    assert_eq!(after, [0, 0, 1, 2, 1].map(|at| before[at].clone()));
+    let store = options().open(shell.store()).unwrap();
+    assert_eq!(stored(&store, "t", IsolationLevel::ReadUncommitted), before);
+    assert_eq!(
+        (returned(&store, "billing"), returned(&store, "audit")),
+        (vec![large, "free".into()], vec!["free".into()])
+    );
 }
 
 /// Stores letters as a pool does, for records of `t` whose values are their offsets.
@@ -68,6 +83,7 @@ fn letters(shell: &Shell, count: usize, topic: &str) {
     let store = Store::open(shell.store()).unwrap();
     store.open_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
     store.open_topic("dead", TopicConfig::keep_all().segment_bytes(100_000)).unwrap();
+    store.open_topic("dead.sent-back", TopicConfig::keep_all()).unwrap();
     let producer = store.producer().unwrap();
     for number in 0..count {
         let (offset, partition, value) =
@@ -76,6 +92,7 @@ fn letters(shell: &Shell, count: usize, topic: &str) {
             header("__connect.errors.topic", topic),
             header("__connect.errors.partition", &partition),
             header("__connect.errors.offset", &offset),
+            header("__connect.errors.connector.name", "g"),
         ];
         producer.send(Record::to("dead").value(&value).headers(&headers)).unwrap();
     }
@@ -92,15 +109,14 @@ fn no_letter_is_sent_twice_after_a_full_disk_or_a_kill() {
     {
         let full = shell.script("trap '' XFSZ; ulimit -f 1200; exec \"$L\" dead-letters dead --send-back");
         assert_eq!(full.code, 1, "{}", full.err);
-        assert_has(&shell.good(&words("dead-letters dead")), &[" yes ", " maybe ", " no "]);
+        assert_has(&shell.good(&words("dead-letters dead")), &[" no "]);
     }
-    let (sent, sender) = (shell.stored("t").len(), shell.start(&line));
-    shell.wait_for("t", sent + 1);
+    let sender = shell.start(&line);
+    shell.wait_for("dead.sent-back", 1);
     sender.kill();
     shell.good(&line);
-    let mut numbers: Vec<usize> = shell.values("t").iter().map(|value| value.parse().unwrap()).collect();
-    numbers.sort_unstable();
-    assert!(numbers.into_iter().eq(0..3_000));
+    let values = returned(&Store::open(shell.store()).unwrap(), "g");
+    assert!(values.iter().rev().map(|value| value.parse::<usize>().unwrap()).eq(0..3_000));
 }
 
 #[test]

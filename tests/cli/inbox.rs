@@ -41,7 +41,7 @@ fn topics_groups_timers_and_transactions_are_changed_beside_the_program() {
     drop(pool);
     assert_has(&shell.good(&words("dead-letters dead --cause bad --send-back")), &["sent back 1 records"]);
     shell.good(&words("groups --delete g"));
-    assert_eq!(shell.values("t"), ["a", "b", "c", "c"]);
+    assert_eq!(shell.values("t"), ["a", "b", "c"]);
     assert_eq!(shell.json(&words("delete t --before 2"))[0]["start_offset"], 2);
 
     let timers = store.timers("later").unwrap();

@@ -16,6 +16,7 @@ mod damage;
 mod dead_letters;
 mod encryption;
 mod export;
+mod failures;
 mod features;
 mod follow;
 mod inbox;

@@ -12,7 +12,8 @@ use logstead::archive::{ArchiveConfig, Directory};
 use logstead::clock::ManualClock;
 use logstead::codec::Plain;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
-use logstead::pool::{HandlerError, OnError, PoolConfig};
+use logstead::groups::ResetTo;
+use logstead::pool::{HandlerError, Jobs, OnError, PoolConfig};
 use logstead::stream::{Builder, Tumbling};
 use logstead::{CleanupPolicy, ProducerConfig, Record, Store, TopicConfig};
 
@@ -162,6 +163,16 @@ fn for_fixture(text: &str) -> String {
     format!("{OTHER_PROGRAMS}{preparations}\n{prefix}{adapted}")
 }
 
+/// Returns a pool of the group `billing` in which the first order has failed.
+fn failing_at_start(store: &Store) -> Jobs {
+    let group = store.group("billing");
+    group.plan_reset("orders", ResetTo::Earliest).unwrap().apply().unwrap();
+    let jobs = group.jobs(["orders"], PoolConfig::service()).unwrap();
+    let mut received = std::iter::from_fn(|| jobs.recv_timeout(HANG).unwrap());
+    received.find(|job| job.record().partition() == 0).unwrap().retry_after(HANG, "no tax rate");
+    jobs
+}
+
 fn run(script: &Script, fixture: &Shell) -> Result<(), String> {
     let shell = Shell::new();
     let home = shell.dir.path();
@@ -169,6 +180,11 @@ fn run(script: &Script, fixture: &Shell) -> Result<(), String> {
     if script.text.contains("--abort") {
         leave_transaction_open(&shell);
     }
+    // These commands ask a running program, in which the record of their examples fails.
+    let _program = [" failures", " skip "].iter().any(|command| script.text.contains(command)).then(|| {
+        let store = Store::options().inbox(true).open(shell.store()).unwrap();
+        (script.text.contains(" skip ").then(|| failing_at_start(&store)), store)
+    });
     let programs = Path::new(env!("CARGO_BIN_EXE_logstead")).parent().unwrap();
     let mut bash = Command::new("bash");
     bash.args(["-e", "-o", "pipefail", "-c", &for_fixture(&script.text)]).current_dir(home);

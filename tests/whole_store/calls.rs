@@ -17,7 +17,7 @@ const NO_STEPS: [(&str, &str); 9] = [
     (
         "Worker pools have threads, and a model of their own.",
         "Group::jobs Group::jobs_with Group::run_batches Group::run_transactional_with Group::run_with Store::dead_letters \
-         Events::process_manager",
+         Events::process_manager Group::skip Store::failing_records",
     ),
     (
         "They matter only with several members, which `group_model` has.",

@@ -109,7 +109,7 @@ fn print_tables(records: &[FailingRecord], others: &[OtherFailure]) -> Done {
 /// Nothing else is skipped or repeated.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:
-  logstead -d data skip billing orders -p 0 --offset 17")]
+  logstead -d data skip billing orders -p 0 --offset 0")]
 pub(crate) struct Skip {
     /// The group, or the name of the process manager
     group: String,

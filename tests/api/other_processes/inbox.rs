@@ -485,8 +485,8 @@ fn a_running_pool_is_moved_past_a_bad_record_and_gets_its_dead_letters_back() {
     assert_eq!(inbox.send_back_if("dead", |letter| letter.origin().unwrap().offset == 2).unwrap().sent, 1);
     let report = inbox.send_back("dead").unwrap();
     assert_eq!((report.sent, report.sent_before), (1, 1));
-    until(|| seen.lock().unwrap().ends_with(&[1, 2, 3, 4, 5]));
-    assert_eq!(values(&store)[4..], ["worse", "bad"]);
+    until(|| seen.lock().unwrap().ends_with(&[1, 2, 3, 2, 1]));
+    assert_eq!(values(&store).len(), 4);
     drop(pool);
 }
 

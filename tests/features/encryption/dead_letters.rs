@@ -42,6 +42,36 @@ fn send_back(store: &Store) -> SendBackReport {
     store.dead_letters("dead").unwrap().send_back().unwrap()
 }
 
+/// Returns the offset of each record that waits for a group, and its value unless it is erased.
+fn returned(store: &Store, group: &str) -> Vec<(i64, Option<Vec<u8>>)> {
+    let mut records = Vec::new();
+    let take = |record: logstead::RecordRef<'_>| {
+        records.push((record.offset(), (!record.is_erased()).then(|| record.value().unwrap().to_vec())));
+        Ok(())
+    };
+    store.group(group).catch_up(["jobs"], take).unwrap();
+    records
+}
+
+fn secret() -> Option<Vec<u8>> {
+    Some(b"secret".to_vec())
+}
+
+#[test]
+fn a_record_whose_subject_is_forgotten_while_it_waits_comes_erased_with_its_offset() {
+    for is_deleted in [false, true] {
+        let keys = subject_keys();
+        let store = store_with(&SimDisk::new(1), keys.clone());
+        reject_jobs(&store);
+        assert_eq!(send_back(&store).sent, 2);
+        keys.forget("bob").unwrap();
+        if is_deleted {
+            store.delete_records("jobs", 0, 2).unwrap();
+        }
+        assert_eq!(returned(&store, "g"), [(0, secret()), (1, None)]);
+    }
+}
+
 #[track_caller]
 fn assert_only_bob_is_sent(report: &SendBackReport, keys: &SubjectKeys) {
     assert!(!keys.contains("ada").unwrap());
@@ -51,7 +81,7 @@ fn assert_only_bob_is_sent(report: &SendBackReport, keys: &SubjectKeys) {
 }
 
 #[test]
-fn the_dead_letter_of_a_forgotten_subject_makes_no_key_and_is_not_sent_back() {
+fn the_dead_letter_of_a_forgotten_subject_makes_no_key_and_comes_back_erased() {
     for kind in ["jobs", "batches", "transactions", "stream"] {
         let keys = subject_keys();
         let store = store_with(&SimDisk::new(1), keys.clone());
@@ -89,7 +119,9 @@ fn the_dead_letter_of_a_forgotten_subject_makes_no_key_and_is_not_sent_back() {
         assert_eq!((letter.record().key(), letter.record().value()), (Some(b"ada".as_slice()), None));
         assert_eq!(letter.cause().unwrap(), "the record was forgotten", "{kind}");
         store.reencrypt_all().unwrap();
-        assert_only_bob_is_sent(&send_back(&store), &keys);
+        assert_eq!(send_back(&store).sent, 2);
+        assert_eq!(returned(&store, if kind == "stream" { "app" } else { "g" }), [(0, None), (1, secret())]);
+        assert!(!keys.contains("ada").unwrap(), "{kind}");
     }
 }
 
@@ -110,7 +142,7 @@ fn a_subject_that_is_forgotten_before_or_while_its_letter_is_sent_back_gets_no_k
 }
 
 #[test]
-fn the_letter_that_an_earlier_version_wrote_for_an_erased_record_is_not_sent_back_as_a_tombstone() {
+fn the_letter_that_an_earlier_version_wrote_for_an_erased_record_does_not_come_back_as_a_tombstone() {
     let keys = subject_keys();
     let store = store_with(&SimDisk::new(1), keys.clone());
     keys.forget("ada").unwrap();
@@ -119,12 +151,14 @@ fn the_letter_that_an_earlier_version_wrote_for_an_erased_record_is_not_sent_bac
         header("__connect.errors.topic", "jobs"),
         header("__connect.errors.partition", "0"),
         header("__connect.errors.offset", "0"),
+        header("__connect.errors.connector.name", "g"),
         header("__connect.errors.exception.message", "the record was forgotten"),
     ];
     let time_ms = jobs.get(0).unwrap().unwrap().timestamp_ms();
     let letter = Record::to("dead").key("ada").headers(&headers).timestamp_ms(time_ms);
     store.producer().unwrap().send_all([letter]).unwrap();
-    assert_eq!((send_back(&store).refused.len(), jobs.try_log_end_offset().unwrap()), (1, 2));
+    store.group("g").commit_offsets([("jobs", 0, 2)]).unwrap();
+    assert_eq!((send_back(&store).sent, returned(&store, "g")), (1, vec![(0, None)]));
 }
 
 #[test]
@@ -135,11 +169,11 @@ fn a_record_that_was_given_up_while_its_key_was_lost_is_sent_back_whole_when_the
     let keyring = LostKeys::new(new.clone(), [lost.id()]);
     let store = Store::options().disk(&disk).keyring(keyring).open("/data").unwrap();
     reject_jobs(&store);
-    assert_eq!(send_back(&store).refused.len(), 2);
+    assert_eq!(send_back(&store).sent, 2);
+    reject_jobs(&store);
     store.close().unwrap();
 
     let store = Store::options().disk(&disk).keyring(vec![new, lost]).open("/data").unwrap();
     assert_eq!(send_back(&store).sent, 2);
-    let sent = store.topic("jobs").unwrap().partition(0).unwrap().get(2).unwrap().unwrap();
-    assert_eq!(sent.value(), Some(b"secret".as_slice()));
+    assert_eq!(returned(&store, "g"), [(0, secret()), (1, secret())]);
 }

@@ -400,7 +400,7 @@ fn a_letter_that_is_sent_back_beside_an_erasure_leaves_no_copy() -> Result<()> {
                 }
                 true
             });
-            assert_eq!(erased?, 2);
+            assert_eq!(erased?, 1);
         } else {
             let report = letters.send_back_if(|_| store.erase_records("mail", |_| true).is_ok())?;
             assert_eq!((report.sent, report.refused.len()), (0, 1));

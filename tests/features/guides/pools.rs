@@ -121,7 +121,8 @@ pub(super) mod uploads {
         };
         run(&|| {});
         store.update_topic("readings", TopicConfig::buffer_for("upload", 750_000)).unwrap();
-        let send_again = || assert!(send_refused_again(&store, &pool).unwrap().refused.is_empty());
+        let send_again =
+            || assert!(store.dead_letters("upload.dead").unwrap().send_back().unwrap().refused.is_empty());
         // The call ends although the server refuses each reading again.
         run(&send_again);
         assert_eq!(pool.progress().dead_lettered, 2 * READINGS as u64);

@@ -6,7 +6,7 @@ use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::testing::{FaultKind, FaultOp};
 use logstead::{Acks, CleanupPolicy, ErrorKind, Record, RecordRef, TopicConfig, header};
 
-use super::{World, committed, until};
+use super::{World, committed, number, until};
 use crate::common::sample;
 
 /// Lets a pool give up all records of `t` that are new.
@@ -48,13 +48,15 @@ fn letters_are_sent_back_once_for_each_failure_without_the_headers_of_the_failur
             .iter()
             .sum()
     });
-    assert_eq!((sent, world.numbers("t")), (2, vec![1, 2, 2, 1, 2]));
-    let count = |record: RecordRef<'_>| record.headers().len();
-    assert_eq!(
-        (committed(&world.store, "t", count), committed(&world.store, "dead", count)),
-        (vec![1; 5], vec![12; 3])
-    );
+    assert_eq!((sent, world.numbers("t")), (2, vec![1, 2]));
+    assert_eq!(committed(&world.store, "dead", |letter| letter.headers().len()), [12, 12, 13]);
+    let described = |record: RecordRef<'_>| {
+        let count = String::from_utf8_lossy(record.headers().get("logstead-sent-back").unwrap());
+        format!("{} {} {} {count}", record.topic(), record.offset(), record.headers().len())
+    };
+    assert_eq!(world.take("g", described), ["t 0 2 1", "t 1 2 2"]);
 
+    world.send("t", [3, 4]);
     fail_all(&world);
     world.store.delete_topic("t").unwrap();
     let report = letters.send_back().unwrap();
@@ -63,10 +65,8 @@ fn letters_are_sent_back_once_for_each_failure_without_the_headers_of_the_failur
 }
 
 #[test]
-fn after_a_kill_each_letter_is_sent_once_although_others_have_written_between_its_records() {
+fn after_a_kill_each_letter_is_sent_once_although_others_have_written_meanwhile() {
     let world = World::new();
-    // Each record is a batch of its own.
-    world.store.update_topic("t", TopicConfig::keep_all().max_message_bytes(100)).unwrap();
     world.send("t", 1..4);
     fail_all(&world);
     let letters = world.store.dead_letters("dead").unwrap();
@@ -86,7 +86,7 @@ fn after_a_kill_each_letter_is_sent_once_although_others_have_written_between_it
         let next = World::on(point.killed(1), world.clock.clone());
         next.send("t", [0]);
         assert!(next.store.dead_letters("dead").unwrap().send_back().unwrap().refused.is_empty());
-        assert_eq!(Vec::from_iter(next.numbers("t").into_iter().filter(|n| *n > 0)), [1, 2, 3, 1, 2, 3]);
+        assert_eq!(Vec::from_iter(next.take("g", number).into_iter().filter(|n| *n > 0)), [1, 2, 3]);
     }
 }
 
@@ -107,10 +107,9 @@ fn an_interrupted_call_is_continued_by_sequence_numbers_or_by_offsets_if_an_earl
         let letters = world.store.dead_letters("dead").unwrap();
         assert!(letters.list().unwrap().all(|letter| letter.unwrap().is_sent_back().is_none()));
         let report = letters.send_back().unwrap();
-        assert_eq!(
-            (report.sent, report.sent_before, &world.numbers("t")[3 + others..]),
-            (2, 1, &[1, 2, 3][..])
-        );
+        let mut handled = world.take("g", number);
+        handled.sort_unstable();
+        assert_eq!((report.sent, report.sent_before, &handled[others..]), (2, 1, &[1, 2, 3][..]));
     }
 }
 
@@ -128,9 +127,9 @@ fn a_record_that_is_a_dead_letter_itself_comes_back_with_the_headers_of_its_firs
     let letter = letters.list().unwrap().next().unwrap().unwrap();
     assert_eq!((letter.origin().unwrap().topic.as_str(), letter.detail("omitted")), ("t", None));
     assert_eq!(letters.send_back().unwrap().sent, 1);
-    let headers = |record: RecordRef<'_>| format!("{:?}", Vec::from_iter(record.headers().iter_bytes()));
-    let stored = committed(&world.store, "t", headers);
-    assert_eq!(stored[1], stored[0]);
+    let headers =
+        |record: RecordRef<'_>| format!("{:?}", Vec::from_iter(record.headers().iter_bytes().take(3)));
+    assert_eq!(world.take("g", headers), committed(&world.store, "t", headers));
 }
 
 #[test]
@@ -147,9 +146,9 @@ fn a_handle_for_some_partitions_lists_and_sends_back_only_their_letters() -> log
     let second = world.store.dead_letters("two")?.only_partitions([1])?;
     assert_eq!(second.list()?.count(), 1);
     assert_eq!(second.send_back()?.sent, 1);
-    assert_eq!(world.numbers("t"), [1, 2, 2]);
+    assert_eq!(world.take("g", number), [2]);
     assert_eq!(world.store.dead_letters("two")?.send_back()?.sent, 1);
-    assert_eq!(world.numbers("t"), [1, 2, 2, 1]);
+    assert_eq!(world.take("g", number), [1]);
     let error = second.only_partitions([2]).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::UnknownPartition { partition: 2, .. }), "{error}");
     Ok(())
@@ -180,13 +179,13 @@ fn nothing_is_sent_back_if_an_entry_of_the_journal_is_not_understood() {
     for error in [letters.list().err(), letters.send_back().err()] {
         assert!(matches!(error.unwrap().kind(), ErrorKind::Undecodable { offset: 0, .. }));
     }
-    assert_eq!(world.numbers("t"), [1]);
+    assert!(world.take("g", number).is_empty());
 }
 
 /// An interrupted call has sent the first of the two letters.
 #[test]
 fn a_failed_write_neither_repeats_a_letter_nor_counts_one_that_was_not_stored() {
-    const WRITES: u64 = 8;
+    const WRITES: u64 = 40;
     let start = World::new();
     start.send("t", [1, 2]);
     fail_all(&start);
@@ -197,7 +196,7 @@ fn a_failed_write_neither_repeats_a_letter_nor_counts_one_that_was_not_stored() 
     );
     let named = logstead::ProducerConfig::default().producer_name("dead.sent-back");
     start.store.producer_with(named).unwrap().send_all([Record::to("t").value("1")]).unwrap();
-    for nth in 1..=WRITES {
+    for nth in sample(1..=WRITES, 4) {
         let world = start.killed();
         let letters = world.store.dead_letters("dead").unwrap();
         world.disk.fail_nth(FaultOp::Write, nth, FaultKind::Io, false);
@@ -206,7 +205,9 @@ fn a_failed_write_neither_repeats_a_letter_nor_counts_one_that_was_not_stored() 
         if !has_succeeded {
             assert!(next.store.dead_letters("dead").unwrap().send_back().unwrap().refused.is_empty());
         }
-        assert_eq!(next.numbers("t"), [1, 2, 1, 2], "after the failure of write {nth}");
+        let mut handled = next.take("g", number);
+        handled.sort_unstable();
+        assert_eq!(handled, [1, 2], "after the failure of write {nth}");
     }
 }
 

@@ -94,10 +94,10 @@ fn nothing_is_sent_back_if_the_journal_refuses_its_entry() {
     world.store.create_topic("g.dead.sent-back", TopicConfig::keep_all().max_message_bytes(100)).unwrap();
     let letters = world.store.dead_letters("g.dead").unwrap();
     assert!(matches!(letters.send_back().unwrap_err().kind(), ErrorKind::RecordTooLarge { .. }));
-    assert_eq!(world.numbers("t"), [0, 1, 2]);
+    assert!(world.take("g", super::number).is_empty());
     world.store.update_topic("g.dead.sent-back", TopicConfig::default().max_message_bytes(10_000)).unwrap();
     assert_eq!(letters.send_back().unwrap().sent, 3);
-    assert_eq!(world.numbers("t"), [0, 1, 2, 0, 1, 2]);
+    assert_eq!(world.take("g", super::number), [0, 1, 2]);
 }
 
 /// Refuses only the write that reaches a position, so that no later write returns the error in its place.

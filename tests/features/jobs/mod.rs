@@ -14,9 +14,11 @@ mod promises;
 mod queues;
 mod receivers;
 mod repeating;
+mod returns_model;
 mod sending_back;
 mod service;
 mod stopping;
+mod stuck;
 mod timer_faults;
 mod timers;
 mod type_names;
@@ -86,6 +88,17 @@ impl World {
 
     fn numbers(&self, topic: &str) -> Vec<u32> {
         committed(&self.store, topic, number)
+    }
+
+    /// Handles the records of `t` that wait for a group, and returns what `of` makes of them.
+    fn take<T>(&self, group: &str, of: impl Fn(RecordRef<'_>) -> T) -> Vec<T> {
+        let mut taken = Vec::new();
+        let take = |record: RecordRef<'_>| {
+            taken.push(of(record));
+            Ok(())
+        };
+        assert_eq!(self.store.group(group).catch_up(["t"], take).unwrap(), taken.len());
+        taken
     }
 
     /// Lets time pass until `is_so` returns `true`.

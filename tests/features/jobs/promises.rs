@@ -99,7 +99,7 @@ fn a_record_with_any_number_of_headers_becomes_a_dead_letter_and_is_sent_back_wh
     let shortened = (12, Some(b"headers".to_vec()), true);
     assert_eq!(letters, [(1_000, None, true), shortened.clone(), shortened]);
     assert_eq!(world.store.dead_letters("dead").unwrap().send_back().unwrap().sent, 3);
-    assert_eq!(committed(&world.store, "t", |record| record.headers().len())[3..], [989, 990, 1_000]);
+    assert_eq!(world.take("g", |record| record.headers().len()), [990, 991, 1_000]);
 }
 
 #[test]
@@ -124,9 +124,13 @@ fn only_the_last_record_of_a_key_is_sent_back_to_a_compacted_topic() {
         }
         let report = world.store.dead_letters("dead").unwrap().send_back().unwrap();
         let refused = Vec::from_iter(report.refused.iter().map(|letter| letter.offset));
-        assert_eq!((report.sent, refused), (2, vec![0, 1, 4]));
+        assert_eq!((report.sent, refused), (3, vec![0, 1]));
         assert!(report.refused[0].error.to_string().contains("newer value"));
         open.commit().unwrap();
+        let mut bad_keys =
+            world.take("g", |record| (record.value() == Some(b"bad")).then(|| record.offset()));
+        bad_keys.retain(Option::is_some);
+        assert_eq!(bad_keys, [Some(2), Some(3)]);
     }
 }
 

@@ -1,14 +1,16 @@
 //! A dead letter is whole, and sending it back neither loses it nor repeats the work of another group.
 
-use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-use logstead::pool::{HandlerError, OnError, PoolConfig, SendBackReport, WorkerPool};
+use logstead::pool::{HandlerError, OnError, OrderBy, PoolConfig, Received, SendBackReport, WorkerPool};
 use logstead::{CleanupPolicy, ErrorKind, Record, TopicConfig, header};
 
-use super::{World, committed, number};
+use super::{World, committed, next, number, until};
 use crate::waiting::PATIENCE;
 
-const SEEN_BY: &str = "logstead-seen-by";
+fn with_letters() -> PoolConfig {
+    PoolConfig::default().on_error(OnError::dead_letter("dead"))
+}
 
 fn start_failing(world: &World, group: &str, letters: &str) -> WorkerPool {
     let (group, consumer) = world.member(group, &["t"]);
@@ -32,58 +34,228 @@ fn catch_up(world: &World, group: &str) -> usize {
     world.store.group(group).catch_up(["t"], |_| Ok(())).unwrap()
 }
 
-fn has_header(world: &World) -> Vec<bool> {
-    committed(&world.store, "t", |record| record.headers().get(SEEN_BY).is_some())
+fn return_topics(world: &World) -> Vec<String> {
+    world.store.topic_names().into_iter().filter(|name| name.starts_with("__returns.")).collect()
 }
 
 #[test]
-fn a_running_pool_of_another_group_passes_the_copy_and_commits_past_it() {
+fn a_running_pool_gets_its_letter_and_no_other_group_does() {
     let world = World::new();
     let billing = start_failing(&world, "billing", "dead");
     world.send("t", [1]);
     assert!(billing.wait_caught_up(PATIENCE).unwrap());
-    // This group begins after the failure, which is no renaming while billing runs.
-    let shipped = Arc::new(Mutex::new(Vec::new()));
-    let (group, consumer) = world.member("shipping", &["t"]);
-    let list = Arc::clone(&shipped);
-    let shipping = group.run_with(consumer, PoolConfig::default(), move |record| {
-        list.lock().unwrap().push(number(record));
-        Ok(())
-    });
-    let shipping = shipping.unwrap();
-    assert!(shipping.wait_caught_up(PATIENCE).unwrap());
+    let shipping = world.jobs(PoolConfig::default());
+    next(&shipping).ack();
     assert_eq!(send_back(&world).sent, 1);
-    assert!(billing.wait_caught_up(PATIENCE).unwrap() && shipping.wait_caught_up(PATIENCE).unwrap());
-    shipping.stop().unwrap();
-    assert_eq!((billing.progress().dead_lettered, shipped.lock().unwrap().clone()), (2, vec![1]));
-    assert_eq!(group.committed().unwrap()[0].1.offset, 2);
+    assert!(billing.wait_caught_up(PATIENCE).unwrap());
+    assert!(matches!(shipping.try_recv().unwrap(), Received::Empty));
+    assert_eq!((billing.progress().dead_lettered, world.numbers("t")), (2, vec![1]));
 }
 
 #[test]
-fn a_group_that_lags_gets_the_original_and_none_of_its_copies() {
-    for name in ["shipping", "a,b:c \"%\\\n]]ü"] {
-        let world = World::new();
-        world.store.group(name).commit_offsets([("t", 0, 0)]).unwrap();
-        world.send("t", [1]);
-        for _ in 0..2 {
-            fail_all(&world, "billing");
-            assert_eq!(send_back(&world).sent, 1);
-        }
-        assert_eq!(send_back(&world).sent_before, 2);
-        assert_eq!(committed(&world.store, "t", |record| record.headers().len()), [0, 1, 1]);
-        assert_eq!([name, "billing", "new"].map(|group| catch_up(&world, group)), [1, 1, 3]);
+fn any_group_and_any_topic_get_their_letters() {
+    let long_names = ["a", "b"].map(|end| "t".repeat(248) + end);
+    let world = World::new();
+    for (value, topic) in (1..).zip(&long_names) {
+        world.store.create_topic(topic, TopicConfig::keep_all()).unwrap();
+        world.send(topic, [value]);
+    }
+    let group = world.store.group("a,b:c \"%\\\n]]ü");
+    let start = || group.jobs(long_names.iter().map(String::as_str), with_letters()).unwrap();
+    let jobs = start();
+    (0..2).for_each(|_| next(&jobs).reject("bad"));
+    until(|| jobs.progress().dead_lettered == 2);
+    jobs.stop().unwrap();
+    assert_eq!(send_back(&world).sent, 2);
+    assert_eq!(world.store.failing_records().unwrap().len(), 2);
+    let jobs = start();
+    for job in [next(&jobs), next(&jobs)] {
+        assert_eq!(job.record().topic(), long_names[number(job.record()) as usize - 1]);
     }
 }
 
 #[test]
-fn a_group_that_was_renamed_since_the_failure_gets_the_copy() {
+fn a_renamed_group_gets_the_letters_that_are_sent_to_it_and_those_that_nobody_has_taken() {
+    let world = World::new();
+    world.send("t", [1, 2]);
+    fail_all(&world, "billing");
+    world.store.group("invoices").commit_offsets([("t", 0, 2)]).unwrap();
+    let letters = world.store.dead_letters("dead").unwrap();
+    assert_eq!(letters.send_back_if(|letter| letter.record().offset() == 0).unwrap().sent, 1);
+    assert_eq!(letters.to_group("invoices").send_back().unwrap().sent, 1);
+    assert_eq!(world.take("invoices", number), [2]);
+
+    let [waiting] = &world.store.failing_records().unwrap()[..] else { panic!() };
+    assert!(waiting.group == "billing" && waiting.cause.contains("--to-group"), "{waiting:?}");
+    let unclaimed = world.store.dead_letters(&waiting.partition.topic).unwrap();
+    assert_eq!(unclaimed.to_group("invoices").send_back().unwrap().sent, 1);
+    world.store.group("billing").delete().unwrap();
+    assert_eq!(world.take("invoices", number), [1]);
+    assert_eq!(world.store.failing_records().unwrap(), []);
+}
+
+#[test]
+fn returned_records_count_as_lag_and_take_no_space_when_they_are_done() {
+    let world = World::new();
+    world.send("t", [1, 2]);
+    fail_all(&world, "billing");
+    assert_eq!(send_back(&world).sent, 2);
+    world.clock.advance(Duration::from_secs(100 * 86_400));
+    world.store.run_retention_now().unwrap();
+    let group = world.store.group("billing");
+    let lags = || [group.lag().unwrap().total, group.lag_of(["t"]).unwrap().total];
+    assert!(lags().iter().all(|lag| *lag >= 2), "{:?}", lags());
+    assert_eq!((world.take("billing", number), lags()), (vec![1, 2], [0, 0]));
+    world.store.run_retention_now().unwrap();
+    let returns = world.store.topic(&return_topics(&world)[0]).unwrap();
+    assert_eq!(returns.partition(0).unwrap().try_size_bytes().unwrap(), 0);
+}
+
+#[test]
+fn a_return_topic_goes_with_its_group_or_its_source() {
     let world = World::new();
     world.send("t", [1]);
-    catch_up(&world, "shipping");
-    fail_all(&world, "billing");
-    world.store.group("invoices").commit_offsets([("t", 0, 1)]).unwrap();
+    ["billing", "audit"].into_iter().for_each(|group| fail_all(&world, group));
+    assert_eq!((send_back(&world).sent, return_topics(&world).len()), (2, 2));
+    world.store.group("audit").delete().unwrap();
+    assert_eq!(return_topics(&world).len(), 1);
+    let jobs = world.store.group("billing").jobs(["t"], with_letters()).unwrap();
+    let running = next(&jobs);
+    world.store.delete_topic("t").unwrap();
+    running.fail("too late");
+    assert_eq!(return_topics(&world).len(), 0);
+    world.store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    world.send("t", [2]);
+    assert_eq!(number(next(&jobs).record()), 2);
+}
+
+#[test]
+fn a_queue_goes_on_if_its_return_topic_is_deleted_during_a_call() {
+    let world = World::new();
+    world.send("t", [1]);
+    fail_all(&world, "g");
     assert_eq!(send_back(&world).sent, 1);
-    assert_eq!(["invoices", "shipping"].map(|group| catch_up(&world, group)), [1, 0]);
+    let jobs = world.jobs(with_letters().revoke_timeout(Duration::ZERO));
+    let running = next(&jobs);
+    world.send("t", [2]);
+    world.store.delete_topic(&return_topics(&world)[0]).unwrap();
+    until(|| jobs.progress().partitions.len() == 1);
+    assert!(matches!(jobs.try_recv().unwrap(), Received::Empty));
+    running.fail("no connection");
+    assert_eq!(number(next(&jobs).record()), 2);
+}
+
+#[test]
+fn members_share_the_partitions_evenly_and_each_gets_the_returns_of_its_own() {
+    let world = World::new();
+    world.store.update_topic("t", TopicConfig::default().partitions(2)).unwrap();
+    world.send("t", [1]);
+    fail_all(&world, "g");
+    assert_eq!(send_back(&world).sent, 1);
+    let start = || {
+        let (group, consumer) = world.member("g", &["t"]);
+        group.run_with(consumer, PoolConfig::default(), |_| Ok(())).unwrap()
+    };
+    let first = start();
+    assert!(first.wait_caught_up(PATIENCE).unwrap());
+    let pools = [first, start()];
+    let has_one_number = |pool: &WorkerPool| matches!(&pool.progress().partitions[..], [returns, source] if returns.partition == source.partition);
+    until(|| pools.iter().all(has_one_number));
+}
+
+#[test]
+fn a_stop_repeats_no_returned_record_that_is_done_behind_one_that_is_not() {
+    let world = World::new();
+    world.send("t", [1, 2]);
+    fail_all(&world, "g");
+    assert_eq!(send_back(&world).sent, 2);
+    let config = with_letters().order_by(OrderBy::Key);
+    let jobs = world.jobs(config.clone());
+    let [first, second] = [next(&jobs), next(&jobs)];
+    second.ack();
+    first.release();
+    jobs.stop().unwrap();
+    let jobs = world.jobs(config);
+    next(&jobs).ack();
+    assert!(matches!(jobs.try_recv().unwrap(), Received::Empty));
+}
+
+#[test]
+fn a_letter_in_a_new_topic_is_not_taken_for_the_one_that_had_its_place() {
+    let world = World::new();
+    world.send("t", [1]);
+    for _ in 0..2 {
+        fail_all(&world, "billing");
+        assert_eq!(send_back(&world).sent, 1);
+        world.store.delete_topic("dead").unwrap();
+        world.store.create_topic("dead", TopicConfig::keep_all()).unwrap();
+    }
+}
+
+#[test]
+fn a_value_does_not_come_back_after_its_key_was_deleted_in_another_partition() {
+    for deletes_first in [true, false] {
+        let world = World::new();
+        world.store.update_topic("t", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+        world.send("t", 0..8);
+        fail_all(&world, "copy");
+        world.store.update_topic("t", TopicConfig::default().partitions(4)).unwrap();
+        if !deletes_first {
+            assert_eq!(send_back(&world).sent, 8);
+        }
+        let keys = Vec::from_iter((1..8).map(|key| key.to_string()));
+        world.store.producer().unwrap().send_all(keys.iter().map(|key| Record::to("t").key(key))).unwrap();
+        assert_eq!(send_back(&world).sent, u64::from(deletes_first));
+        let values = world.take("copy", |record| record.value().map(|_| number(record)));
+        assert_eq!(Vec::from_iter(values.into_iter().flatten()), [0]);
+    }
+}
+
+/// Returns the syncs of sending letters back, and the bytes that are read until their group has them all.
+fn cost_of(letters: u32) -> (u64, u64) {
+    let world = World::new();
+    world.store.update_topic("t", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+    world.send("t", 0..letters);
+    let producer = world.store.producer().unwrap();
+    for number in (0..letters).map(|number| number.to_string()) {
+        let headers = [
+            header("__connect.errors.topic", "t"),
+            header("__connect.errors.partition", "0"),
+            header("__connect.errors.offset", &number),
+            header("__connect.errors.connector.name", "g"),
+        ];
+        producer.send(Record::to("dead").key(&number).value(&number).headers(&headers)).unwrap();
+    }
+    producer.flush().unwrap();
+    world.store.group("g").commit_offsets([("t", 0, i64::from(letters))]).unwrap();
+    let before = world.disk.counts();
+    assert_eq!(send_back(&world).sent, u64::from(letters));
+    let syncs = world.disk.counts().syncs - before.syncs;
+    assert_eq!(world.take("g", number), Vec::from_iter(0..letters));
+    (syncs, world.disk.counts().bytes_read - before.bytes_read)
+}
+
+#[test]
+fn many_letters_of_a_compacted_topic_cost_few_syncs_and_reads_that_grow_with_their_number() {
+    let letters = crate::common::plain_or(2_000, 10_000);
+    let [(_, few_bytes), (syncs, bytes)] = [letters / 4, letters].map(cost_of);
+    assert!(syncs <= 30 && bytes <= 6 * few_bytes, "{syncs} syncs; {few_bytes} and {bytes} bytes");
+}
+
+#[test]
+fn a_copy_of_an_earlier_version_is_passed_by_the_groups_that_it_names_in_its_own_topic() {
+    let world = World::new();
+    let checksum = crc32c::crc32c(b"11");
+    for seen_by in [format!("t:{checksum:08x}:a%2Cb,shipping"), format!("other:{checksum:08x}:shipping")] {
+        let headers = [header("logstead-seen-by", &seen_by)];
+        world
+            .store
+            .producer()
+            .unwrap()
+            .send_all([Record::to("t").key("1").value("1").headers(&headers)])
+            .unwrap();
+    }
+    assert_eq!(["billing", "shipping", "a,b"].map(|group| catch_up(&world, group)), [2, 1, 1]);
 }
 
 #[test]
@@ -109,95 +281,43 @@ fn each_group_that_has_failed_gets_one_copy_after_a_kill_at_any_moment() {
     }
 }
 
+#[cfg(feature = "stream")]
 #[test]
-fn a_record_that_inherits_the_headers_of_a_copy_is_not_passed() {
-    let world = World::new();
-    let other = world.store.create_topic("other", TopicConfig::keep_all()).unwrap();
-    world.send("t", [1]);
-    catch_up(&world, "shipping");
-    fail_all(&world, "billing");
-    assert_eq!(send_back(&world).sent, 1);
-    let producer = world.store.producer().unwrap();
-    let forward = |copy: logstead::RecordRef<'_>| {
-        let records = [Record::to("t").value("2"), Record::to(&other).value("1")];
-        producer.send_all(records.map(|record| record.key("1").copied_headers(copy.headers())))?;
-        Ok(())
-    };
-    assert_eq!(world.store.group("billing").catch_up(["t"], forward).unwrap(), 1);
-    assert_eq!(has_header(&world), [false, true, true]);
-    assert_eq!(world.store.group("shipping").catch_up(["t", "other"], |_| Ok(())).unwrap(), 2);
-}
+fn a_letter_whose_window_is_closed_becomes_a_new_one() {
+    use logstead::stream::{AppConfig, Builder, Tumbling};
 
-#[test]
-fn a_copy_has_no_header_if_it_would_not_fit_or_can_replace_its_original() {
-    let many = vec![header("hop", "x"); 1_000];
-    let large = [7; 900];
-    let cases = [
-        (TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT), Record::to("t").key("k").value("v")),
-        (TopicConfig::keep_all().max_message_bytes(1_000), Record::to("t").value(&large)),
-        (TopicConfig::keep_all(), Record::to("t").value("v").headers(&many)),
-    ];
-    for (config, record) in cases {
-        let world = World::new();
-        world.store.update_topic("t", config).unwrap();
-        world.store.producer().unwrap().send_all([record]).unwrap();
-        catch_up(&world, "shipping");
-        fail_all(&world, "billing");
+    let world = World::new();
+    let sales = [("pears", -7_200_000), ("apples", 0)];
+    let sales = sales.map(|(goods, ms)| Record::to("t").key("shop").value(goods).timestamp_ms(world.at(ms)));
+    world.store.producer().unwrap().send_all(sales).unwrap();
+    for has_bug in [true, false] {
+        let app = Builder::new("sales");
+        let sales = app
+            .stream::<String, String>("t")
+            .filter(move |_, goods| !has_bug || goods != "pears" || panic!());
+        sales.group_by_key().windowed_by(Tumbling::of_hours(1)).count().named("by-hour");
+        let running = app
+            .start_with(&world.store, AppConfig::default().on_error(OnError::dead_letter("dead")))
+            .unwrap();
+        assert!(running.wait_caught_up(PATIENCE).unwrap());
+        assert_eq!(running.dropped().late, 0);
+        running.stop().unwrap();
         assert_eq!(send_back(&world).sent, 1);
-        assert_eq!(has_header(&world), [false, false]);
     }
 }
 
-#[cfg(feature = "stream")]
 #[test]
-fn a_stream_application_passes_the_copy_for_another_group() {
+fn a_buffer_gets_more_letters_than_it_holds_in_their_order() {
     let world = World::new();
-    world.store.create_topic("out", TopicConfig::keep_all()).unwrap();
-    let run = || {
-        let app = logstead::stream::Builder::new("copier");
-        app.stream::<String, String>("t").to("out");
-        let running = app.start(&world.store).unwrap();
-        assert!(running.wait_caught_up(PATIENCE).unwrap());
-        running.stop().unwrap();
-    };
-    world.send("t", [1]);
-    run();
-    fail_all(&world, "billing");
-    assert_eq!(send_back(&world).sent, 1);
-    world.send("t", [2]);
-    run();
-    assert_eq!(world.numbers("out"), [1, 2]);
-}
-
-#[test]
-fn a_buffer_gets_its_letters_in_order_and_in_portions_that_leave_room_for_new_records() {
-    const SAFE_BYTES: u64 = 40_000;
-    let world = World::new();
-    // The large one exceeds half of the buffer, and the small ones after it must not overtake it.
-    let sizes = [6_000, 6_001, 6_002, 6_003, 30_000, 10, 11];
+    let sizes = [6_000, 6_001, 30_000, 30_001, 10, 11];
     for size in sizes {
         world.store.producer().unwrap().send_all([Record::to("t").value(&vec![7; size])]).unwrap();
     }
     fail_all(&world, "upload");
-    world.store.update_topic("t", TopicConfig::buffer_for("upload", SAFE_BYTES / 4 * 5)).unwrap();
-    let upload = world.store.group("upload");
-    let mut uploaded = Vec::new();
-    for (sent, refused) in [(3, 4), (1, 3), (1, 2), (2, 0)] {
-        let report = send_back(&world);
-        assert_eq!((report.sent, report.refused.len()), (sent, refused));
-        for letter in report.refused {
-            assert!(matches!(letter.error.kind(), ErrorKind::Full { .. }));
-            assert!(letter.error.to_string().contains("when the group upload has committed"), "{letter:?}");
-        }
-        assert_eq!(send_back(&world).sent, 0);
-        world.store.maintain().unwrap();
-        let handler = |record: logstead::RecordRef<'_>| {
-            uploaded.push(record.value().unwrap().len());
-            Ok(())
-        };
-        upload.catch_up(["t"], handler).unwrap();
-    }
-    assert_eq!(uploaded, sizes);
+    world.store.update_topic("t", TopicConfig::buffer_for("upload", 50_000)).unwrap();
+    assert_eq!(send_back(&world).sent, 6);
+    world.store.run_retention_now().unwrap();
+    assert_eq!(world.take("upload", |record| record.value().unwrap().len()), sizes);
 }
 
 #[test]
@@ -257,5 +377,8 @@ fn a_letter_that_an_earlier_version_has_stored_without_its_value_is_sent_back_fr
         header("__connect.errors.omitted", "key, value, headers"),
     ];
     world.store.producer().unwrap().send_all([Record::to("dead").value("").headers(&headers)]).unwrap();
-    assert_eq!((send_back(&world).sent, world.numbers("t")), (1, vec![5, 5]));
+    world.store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
+    assert!(send_back(&world).refused[0].error.to_string().contains("names no group"));
+    assert_eq!(world.store.dead_letters("dead").unwrap().to_group("g").send_back().unwrap().sent, 1);
+    assert_eq!(world.take("g", number), [5]);
 }

@@ -202,6 +202,29 @@ fn a_long_outage_gives_up_one_record_in_36_hours_and_not_one_of_each_key() {
 }
 
 #[test]
+fn the_letter_of_an_outage_comes_back_when_it_ends_and_only_once() {
+    let ends: [fn(Service, Duration) -> Service; 2] = [|service, _| service, Service::restart];
+    for (end, is_bad) in ends.into_iter().flat_map(|end| [(end, false), (end, true)]) {
+        let mut service = Service::start(World::new(), by_key().breaker_failures(0));
+        service.step(1, 37 * HOUR, is_down);
+        service.work(is_down);
+        service = end(service, Duration::ZERO);
+        let calls = std::cell::Cell::new(0);
+        let handle = |record: RecordRef<'_>| {
+            calls.set(calls.get() + u32::from(number(record) == 0));
+            if is_bad { fails_for_0(record) } else { Ok(()) }
+        };
+        service.work(handle);
+        assert_eq!((service.letters(), calls.get()), (vec![0], 0));
+        service.step(1, 2 * HOUR, handle);
+        service.work(handle);
+        service.step(1, Duration::ZERO, handle);
+        let expected = if is_bad { 2 } else { 1 };
+        assert_eq!((service.letters().len(), calls.get()), (expected, expected as u32));
+    }
+}
+
+#[test]
 fn bad_records_do_not_wait_for_each_other_if_a_newer_one_has_succeeded_even_in_an_earlier_run() {
     let mut service = Service::start(World::new(), by_key().breaker_failures(0));
     service.step(3, Duration::ZERO, is_down);
@@ -501,4 +524,40 @@ fn damaged_records_are_skipped_and_counted() {
     let service = Service::start(World::on(world.disk, world.clock), PoolConfig::service());
     service.work(|_| Ok(()));
     assert_eq!((service.jobs.progress().handled, service.jobs.progress().damaged), (2, 1));
+}
+
+#[test]
+fn a_damaged_record_is_done_once_after_a_repair() {
+    // The pool meets the damage while it reads ahead, and may stop before it has done the earlier record.
+    for has_passed in [true, false] {
+        let world = World::new();
+        (0..3).for_each(|number| world.send("t", [number]));
+        world.store.close().unwrap();
+        let file = format!("{DIR}/t-0/00000000000000000000.log");
+        let flip = |disk: &logstead::testing::SimDisk| {
+            disk.rot(&file, disk.read_file(&file).unwrap().len() as u64 / 3 * 2 - 1, 1).unwrap();
+        };
+        flip(&world.disk);
+        let handled = std::cell::RefCell::new(Vec::new());
+        let handle = |record: RecordRef<'_>| {
+            handled.borrow_mut().push(number(record));
+            Ok(())
+        };
+        let service = Service::start(World::on(world.disk, world.clock), PoolConfig::service());
+        until(|| service.jobs.progress().damaged == 1);
+        if has_passed {
+            service.work(handle);
+        }
+        service.jobs.stop().unwrap();
+        let report = service.world.store.dead_letters("g.dead").unwrap().send_back().unwrap();
+        assert!(report.sent == 0 && report.refused[0].error.is_corrupt(), "{report:?}");
+        service.world.store.close().unwrap();
+
+        flip(&service.world.disk);
+        let service = Service::start(World::on(service.world.disk, service.world.clock), service.config);
+        service.work(handle);
+        service.restart(Duration::ZERO).work(handle);
+        handled.borrow_mut().sort_unstable();
+        assert_eq!(handled.into_inner(), [0, 1, 2]);
+    }
 }

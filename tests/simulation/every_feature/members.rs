@@ -149,8 +149,13 @@ pub(super) fn answers(disk: &SimDisk) -> Result<Texts> {
     let sent = store.dead_letters("post.dead")?.send_back()?.sent;
     answers.insert("letters that go back".to_owned(), sent.to_string());
     let mails = store.topic("mails")?.partition(0)?.last(10)?;
-    let mails = mails.iter().map(|mail| String::from_utf8_lossy(mail.value().unwrap()).into_owned());
-    answers.insert("mails".to_owned(), format!("{:?}", Vec::from_iter(mails)));
+    let text = |mail: logstead::RecordRef<'_>| String::from_utf8_lossy(mail.value().unwrap()).into_owned();
+    let mut mails = Vec::from_iter(mails.iter().map(text));
+    store.group("post").catch_up(["mails"], |mail| {
+        mails.push(text(mail));
+        Ok(())
+    })?;
+    answers.insert("mails".to_owned(), format!("{mails:?}"));
     drop(clubs);
     store.close()?;
     Ok(answers)

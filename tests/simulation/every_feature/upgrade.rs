@@ -140,7 +140,9 @@ fn queues_timers_windows_and_the_archive_of_aa24da0a_continue() {
 fn claims_deadlines_and_returned_letters_of_aa24da0a_continue() {
     let today = SimDisk::new(7);
     members::work(&today).unwrap().close().unwrap();
-    check_program(OF_AA24DA0A, "members", &[members::DIR], Some(&today), members::answers, &[]);
+    // Version 0.2 has appended the first two letters to their topic again.
+    let mails = [("mails".to_owned(), r#"["one", "two", "three", "three"]"#)];
+    check_program(OF_AA24DA0A, "members", &[members::DIR], Some(&today), members::answers, &mails);
 }
 
 #[test]
@@ -457,5 +459,8 @@ fn timers_and_dead_letters_of_54085a6_are_continued() {
     assert_eq!(values("reminders"), ["fired", "sooner", "later"]);
     assert_eq!(store.group("sums").committed().unwrap()[0].1.offset, 3);
     assert_eq!(store.dead_letters("numbers.dead").unwrap().send_back().unwrap().sent, 1);
-    assert_eq!(values("numbers"), ["1", "two", "3", "two"]);
+    let is_two = |record: logstead::RecordRef<'_>| {
+        if record.value() == Some(b"two") { Ok(()) } else { Err("other".into()) }
+    };
+    assert_eq!((store.group("sums").catch_up(["numbers"], is_two).unwrap(), values("numbers").len()), (1, 3));
 }

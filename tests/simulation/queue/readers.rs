@@ -112,11 +112,8 @@ fn dead_letters_that_are_larger_than_their_queue_are_sent_back_once() {
     site.store.producer().unwrap().send_all([job("q"); 250]).unwrap();
     assert!(pool.wait_caught_up(PATIENCE).unwrap());
     pool.stop().unwrap();
-    std::thread::scope(|scope| {
-        scope.spawn(|| read(&site, 250));
-        assert_eq!(site.store.dead_letters("t").unwrap().send_back().unwrap().sent, 250);
-    });
-    assert_eq!(site.end("q"), 500);
+    assert_eq!(site.store.dead_letters("t").unwrap().send_back().unwrap().sent, 250);
+    assert_eq!((site.store.group("g").catch_up(["q"], |_| Ok(())).unwrap(), site.end("q")), (250, 250));
 }
 
 #[test]

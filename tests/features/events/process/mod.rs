@@ -10,6 +10,7 @@ mod log_lines;
 mod order;
 mod refusals;
 mod rules_model;
+mod skipping;
 mod stored;
 mod usual;
 mod whole_commands;
