@@ -38,6 +38,13 @@ pub fn compacts_across_partitions(topic: &crate::Topic) -> crate::Result<bool> {
     topic.inner.compacts_across_partitions()
 }
 
+/// For `logstead views`: the value that a program has stored for a key of a view.
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub fn stored_row(events: &crate::events::Events, view: &str, key: &[u8]) -> crate::Result<Option<Vec<u8>>> {
+    events.stored_row(view, key)
+}
+
 /// Like [`TopicConfig::from_properties`], but the values are not yet checked against each other: the topic that they
 /// change may have the rest.
 ///

@@ -13,7 +13,7 @@
 //! The higher layers add these:
 //! - A worker pool has `logstead-pool`, which polls and commits, and as many `logstead-pool-N` as its setting
 //!   `threads`, which run the handler. A pool for jobs has two of the latter: one wakes receivers when a pause ends,
-//!   and one stores dead letters.
+//!   and one stores dead letters. A process manager has `logstead-review` while it reviews deadlines.
 //! - A stream application has up to `threads` named `logstead-stream-N`. The first reads and commits, and all run
 //!   tasks.
 //! - A writable store with timers has `logstead-timers`, which fires them.

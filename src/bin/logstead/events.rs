@@ -29,7 +29,7 @@ pub(crate) struct Events {
     name: String,
     /// Print the events of this stream
     stream: Option<String>,
-    /// Print events that have one of these kinds
+    /// Print events that have one of these kinds, or a former name of one
     #[arg(long)]
     kind: Vec<String>,
     /// Print events that have all of these tags
@@ -48,6 +48,7 @@ impl Events {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_with_vault(self.vault.as_deref())?;
         let events = open_event_store(&store, &self.name)?;
+        let kinds = with_former_names(&events, &self.kind)?;
         let query = match &self.stream {
             Some(stream) if events.version(stream)? == 0 => {
                 let name = &self.name;
@@ -59,13 +60,11 @@ impl Events {
             None if self.kind.is_empty() && self.tag.is_empty() && self.last.is_none() => {
                 return streams(common, &events);
             }
-            None => {
-                Query::matching(self.kind.iter().map(String::as_str), self.tag.iter().map(String::as_str))
-            }
+            None => Query::matching(kinds.iter().map(String::as_str), self.tag.iter().map(String::as_str)),
         };
         // An error passes the filter, so that it is reported.
         let is_selected = |event: &logstead::Result<RecordedEvent>| match event {
-            Ok(event) => self.passes_filters(event),
+            Ok(event) => self.passes_filters(event, &kinds),
             Err(_) => true,
         };
         // For `--last`, read backwards to find the position of the first event to print. If no event matches, the
@@ -90,10 +89,28 @@ impl Events {
     }
 
     /// Returns whether an event passes `--kind` and `--tag`. The query for a stream does not include these filters.
-    fn passes_filters(&self, event: &RecordedEvent) -> bool {
-        (self.kind.is_empty() || self.kind.iter().any(|kind| kind == event.kind()))
+    fn passes_filters(&self, event: &RecordedEvent, kinds: &[String]) -> bool {
+        (kinds.is_empty() || names_of_kind(event).any(|name| kinds.contains(&name)))
             && self.tag.iter().all(|tag| event.tags().any(|own| own == tag))
     }
+}
+
+/// Returns the kind of an event, after the former names with which it was stored.
+fn names_of_kind(event: &RecordedEvent) -> impl Iterator<Item = String> {
+    let names = event.record().headers().into_iter().filter(|header| header.key == "type");
+    names.map(|header| String::from_utf8_lossy(header.value.unwrap_or_default()).into_owned())
+}
+
+/// Adds the other names that the last event of each kind has, so that the events from before a renaming are found.
+fn with_former_names(events: &events::Events, kinds: &[String]) -> logstead::Result<Vec<String>> {
+    let mut names = kinds.to_vec();
+    for kind in kinds {
+        // The read of the events reports an error in its place.
+        if let Some(Ok(last)) = events.read(&Query::kinds([kind]), ..)?.next_back() {
+            names.extend(names_of_kind(&last));
+        }
+    }
+    Ok(names)
 }
 
 pub(crate) fn open_event_store(store: &Store, name: &str) -> Result<events::Events, Failure> {

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use logstead::Store;
-use logstead::codec::{Key, Plain};
-use logstead::events::{Events, Query, ViewConfig, ViewStatus};
+use logstead::codec::Key;
+use logstead::events::{Events, ViewStatus};
+use logstead::{Store, inspect};
 use serde_json::json;
 
 use crate::Common;
@@ -127,10 +127,7 @@ impl Views {
     /// Prints the row of the view `name` that has the key of the arguments.
     fn row(&self, common: &Common, store: &Store, events: &Events, name: &str) -> Done {
         let status = events.view_status(name)?;
-        let config = ViewConfig::<Vec<u8>, Vec<u8>>::with_keys(Plain, Plain).version(status.version);
-        // A read-only store never calls the closure that applies events to the view.
-        let view = events.view_with(name, Query::all(), config, |_, _| Ok(()))?;
-        let Some(value) = view.get(self.key_bytes()?)? else {
+        let Some(value) = inspect::stored_row(events, name, &self.key_bytes()?)? else {
             let key = self.key.join(" ");
             let lag = status.lag;
             return Err(Failure::Data(format!(

@@ -8,6 +8,7 @@ use std::ops::Range;
 use super::RecordedEvent;
 use super::erase::ErasureWatch;
 use super::full_scan::FullScan;
+use super::late_tags::LatePositions;
 use crate::reading::KeyRecords;
 use crate::topic::internal::SearchTerm;
 use crate::{Offset, Partition, Result};
@@ -39,11 +40,11 @@ impl Inputs {
     }
 
     pub(super) fn searches(
-        searches: Vec<KeyRecords>,
+        searches: Vec<RecordSource>,
         positions: Range<Offset>,
         scan_choice: Option<ScanChoice>,
     ) -> Inputs {
-        let mut inputs = searches.into_iter().map(|search| MergeInput::new(RecordSource::Indexed(search)));
+        let mut inputs = searches.into_iter().map(MergeInput::new);
         if inputs.len() == 1
             && scan_choice.is_none()
             && let Some(only) = inputs.next()
@@ -204,8 +205,9 @@ pub(super) struct MergeInput {
 }
 
 #[derive(Debug)]
-enum RecordSource {
+pub(super) enum RecordSource {
     Indexed(KeyRecords),
+    Late(Partition, LatePositions),
     FullScan(FullScan),
 }
 
@@ -232,6 +234,13 @@ impl RecordSource {
                 (RecordSource::FullScan(all), End::Back) => all.next_back()?,
                 (RecordSource::Indexed(list), End::Front) => list.next().transpose()?,
                 (RecordSource::Indexed(list), End::Back) => list.next_back().transpose()?,
+                (RecordSource::Late(partition, positions), _) => {
+                    let position = if end == End::Front { positions.next() } else { positions.next_back() };
+                    let Some(position) = position else { return Ok(()) };
+                    // The index keeps the positions of erased events.
+                    let Some(record) = partition.get(position)? else { continue };
+                    Some(record)
+                }
             };
             if record.is_none() || RecordedEvent::fill(slot, record) {
                 return Ok(());
@@ -283,8 +292,10 @@ impl MergeInput {
         for slot in [&mut self.front, &mut self.back] {
             slot.take_if(|event| event.position() >= end);
         }
-        if let RecordSource::FullScan(scan) = &mut self.source {
-            scan.end_at(end);
+        match &mut self.source {
+            RecordSource::FullScan(scan) => scan.end_at(end),
+            RecordSource::Late(_, positions) => positions.remaining.end = positions.remaining.end.min(end),
+            RecordSource::Indexed(_) => {}
         }
     }
 

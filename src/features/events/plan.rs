@@ -6,8 +6,10 @@
 use std::ops::Range;
 
 use super::event::{KIND, TAG};
-use super::merge::{Inputs, ScanChoice};
+use super::late_tags::LatePositions;
+use super::merge::{Inputs, RecordSource, ScanChoice};
 use super::query::QueryItem;
+use super::selector::Selector;
 use super::{Events, Query};
 use crate::topic::internal::{SearchTerm, Visible};
 use crate::{Offset, Result};
@@ -23,12 +25,13 @@ const POSITIONS_PER_SEARCH: Offset = 16;
 const PREFIX_SEARCHES_MAX: Offset = 4_096;
 
 impl Events {
-    /// Returns inputs that have all events of `query` at `positions`, and possibly others.
-    pub(super) fn inputs_for(&self, query: &Query, positions: Range<Offset>) -> Result<Inputs> {
+    /// Returns inputs that have all events of `selector` at `positions`, and possibly others.
+    pub(super) fn inputs_for(&self, selector: &Selector, positions: Range<Offset>) -> Result<Inputs> {
+        let query = selector.candidates();
         let partition = &self.inner.partition;
         let mut terms = Vec::new();
         for item in &query.items {
-            match self.terms_for(item, &positions)? {
+            match self.terms_for(selector, item, &positions)? {
                 Some(item_terms) => terms.extend(item_terms),
                 // A scan covers the other alternatives too.
                 None => return Ok(Inputs::scan(partition, positions)),
@@ -37,7 +40,10 @@ impl Events {
         let log = partition.opened()?;
         let searches =
             terms.iter().map(|term| log.key_index().find(term.clone(), positions.clone(), Visible::All));
-        let searches = searches.collect::<Result<Vec<_>>>()?;
+        let searches = searches.map(|search| search.map(RecordSource::Indexed));
+        let mut searches = searches.collect::<Result<Vec<_>>>()?;
+        let late = terms.iter().flat_map(|term| late_positions(selector, term, &positions));
+        searches.extend(late.map(|positions| RecordSource::Late(partition.clone(), positions)));
         // A scan fails at any corrupt event, so a query by streams and tags stays with the index.
         let may_scan = query.items.iter().any(|item| item.stream.is_none() && item.tags.is_empty());
         let scan_choice = if may_scan { Some(ScanChoice::new(partition, terms)) } else { None };
@@ -45,10 +51,15 @@ impl Events {
     }
 
     /// Returns search terms that together find all events of `item`, or `None` if they need a scan.
-    fn terms_for(&self, item: &QueryItem, positions: &Range<Offset>) -> Result<Option<Vec<SearchTerm>>> {
+    fn terms_for(
+        &self,
+        selector: &Selector,
+        item: &QueryItem,
+        positions: &Range<Offset>,
+    ) -> Result<Option<Vec<SearchTerm>>> {
         let searches = self.index_searches(item);
         if !searches.is_empty() || item.prefix.is_empty() {
-            return self.most_selective(searches, positions);
+            return self.most_selective(selector, searches, positions);
         }
         let position_count = positions.end - positions.start;
         let names_max = PREFIX_SEARCHES_MAX.min(position_count / POSITIONS_PER_SEARCH);
@@ -81,6 +92,7 @@ impl Events {
     /// Returns the search with the fewest index entries at `positions`, or `None` if there are no searches.
     fn most_selective(
         &self,
+        selector: &Selector,
         mut searches: Vec<Vec<SearchTerm>>,
         positions: &Range<Offset>,
     ) -> Result<Option<Vec<SearchTerm>>> {
@@ -97,7 +109,8 @@ impl Events {
                 let counts = terms
                     .iter()
                     .map(|term| partition.opened()?.key_index().count(term, positions.clone(), limit));
-                let count = counts.sum::<Result<usize>>()?;
+                let late = terms.iter().flat_map(|term| late_positions(selector, term, positions)).flatten();
+                let count = counts.sum::<Result<usize>>()? + late.take(limit).count();
                 if count < best_count {
                     best_count = count;
                     best_index = index;
@@ -117,5 +130,15 @@ impl Events {
 
     pub(super) fn has_index_of_kinds(&self) -> bool {
         self.inner.topic.settings().get_index_headers().iter().any(|name| name == KIND)
+    }
+}
+
+/// Returns the events that a search for `term` misses, because they have that tag only as a late one.
+fn late_positions(selector: &Selector, term: &SearchTerm, positions: &Range<Offset>) -> Vec<LatePositions> {
+    match term {
+        SearchTerm::Header(name, tag) if name == TAG => {
+            LatePositions::of(selector.tagging_types(), &String::from_utf8_lossy(tag), positions)
+        }
+        _ => Vec::new(),
     }
 }

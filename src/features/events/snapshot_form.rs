@@ -18,11 +18,16 @@ pub(super) trait SnapshotCodec<A>: Send + Sync {
     /// Returns `None` if the state has no snapshot.
     fn save(&self, state: &A) -> Result<Option<Encoded>, CodecError>;
     fn load(&self, snapshot: &[u8]) -> Option<A>;
+    /// Returns `false` if loading `snapshot` is known to give another state.
+    fn gives_back(&self, snapshot: &[u8], state: &A) -> bool {
+        let _ = (snapshot, state);
+        true
+    }
 }
 
 pub(super) struct WithCodec<C>(pub(super) C);
 
-impl<A, C: Codec<A>> SnapshotCodec<A> for WithCodec<C> {
+impl<A: PartialEq, C: Codec<A>> SnapshotCodec<A> for WithCodec<C> {
     fn save(&self, state: &A) -> Result<Option<Encoded>, CodecError> {
         Ok(Some((codec::written(&self.0, state)?, self.0.omitted_fields(state)?)))
     }
@@ -30,9 +35,29 @@ impl<A, C: Codec<A>> SnapshotCodec<A> for WithCodec<C> {
     fn load(&self, snapshot: &[u8]) -> Option<A> {
         self.0.decode(snapshot).ok()
     }
+
+    fn gives_back(&self, snapshot: &[u8], state: &A) -> bool {
+        self.load(snapshot).as_ref() == Some(state)
+    }
 }
 
-pub(super) fn encode<A>(codec: &dyn SnapshotCodec<A>, state: &A) -> Result<Option<Encoded>, CodecError> {
+/// Encodes a state for a new snapshot. Returns an error if that would not give what a replay of the events does.
+pub(super) fn encode_to_store<A>(
+    codec: &dyn SnapshotCodec<A>,
+    state: &A,
+) -> Result<Option<Encoded>, CodecError> {
+    let encoded = encode(codec, state)?;
+    let gives_back =
+        |bytes| catch_unwind(AssertUnwindSafe(|| codec.gives_back(bytes, state))).unwrap_or(false);
+    if encoded.as_ref().is_some_and(|(bytes, _)| !gives_back(bytes)) {
+        return Err(Fixed::error(
+            "it would be loaded as another state, as with a field that the codec skips",
+        ));
+    }
+    Ok(encoded)
+}
+
+fn encode<A>(codec: &dyn SnapshotCodec<A>, state: &A) -> Result<Option<Encoded>, CodecError> {
     catch_unwind(AssertUnwindSafe(|| codec.save(state)))
         .unwrap_or_else(|_| Err(Fixed::error("saving it panicked")))
 }

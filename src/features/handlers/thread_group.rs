@@ -107,12 +107,22 @@ impl<C: Stoppable> ThreadGroup<C> {
 
     /// Starts a thread with the signal mask of the caller.
     pub(crate) fn spawn(&mut self, name: &str, work: impl FnOnce(&C) + Send + 'static) -> Result<()> {
+        self.spawn_with(name, true, work)
+    }
+
+    /// The other threads go on after the end of this one unless it `is_vital`.
+    pub(crate) fn spawn_with(
+        &mut self,
+        name: &str,
+        is_vital: bool,
+        work: impl FnOnce(&C) + Send + 'static,
+    ) -> Result<()> {
         let context = Arc::clone(&self.context);
         let spawned = crate::base::sync::spawn_for_handler(name, move || {
             context.signal().enter();
             // When this thread ends, even by a panic, the others are signalled to stop.
             let _stop = OnDrop(|| {
-                if !context.is_stopping() {
+                if (is_vital || std::thread::panicking()) && !context.is_stopping() {
                     context.stop();
                 }
             });

@@ -14,9 +14,9 @@ use super::shared::{Cutting, SharedView};
 use super::stored::{POSITION, RowLookup};
 use crate::base::sync::Arc;
 use crate::base::types::TopicRole;
-use crate::features::events::kinds::Selector;
+use crate::features::events::selector::Selector;
 use crate::features::events::snapshot_erasure::commit_written;
-use crate::features::events::{Events, Query, RecordedEvent};
+use crate::features::events::{Events, RecordedEvent};
 use crate::features::state::row_key;
 use crate::reading::SharedRecord;
 use crate::{ErrorKind, Offset, Partition, Result, Store, Topic};
@@ -28,8 +28,8 @@ struct ErasingView {
     partition: Partition,
     shared: Arc<SharedView>,
     stamp: Arc<Stamp>,
-    /// Matches at least the events that the view applies. `None` if the view is not open.
-    query: Option<Query>,
+    /// `None` if the view is not open.
+    selector: Option<Selector>,
     /// The first erased event that it can have applied.
     first_match: Option<Offset>,
 }
@@ -50,8 +50,8 @@ pub(in crate::features::events) enum Removed<'s> {
 impl ErasingView {
     /// `event` is `None` if the record cannot be read as one, as after its key was deleted.
     fn may_match(&self, record: &SharedRecord, event: Option<&RecordedEvent>) -> bool {
-        match (&self.query, event) {
-            (Some(query), Some(event)) => query.matches(event),
+        match (&self.selector, event) {
+            (Some(selector), Some(event)) => selector.may_match(event),
             _ => self.stamp.may_match(record.record().key().unwrap_or_default()),
         }
     }
@@ -154,8 +154,8 @@ impl Events {
             _ => self.empty_view(&shared.begin_cut(), &partition, position.as_ref(), Arc::clone(&stamp))?,
         }
         partition.erase(CALL, &[])?;
-        let query = definition.map(|open| Selector::new(self, open.query.clone()).candidates().clone());
-        Ok(Some(ErasingView { partition, shared, stamp, query, first_match: None }))
+        let selector = definition.map(|open| Selector::new(self, open.query.clone()));
+        Ok(Some(ErasingView { partition, shared, stamp, selector, first_match: None }))
     }
 
     /// Returns `false` if the rows can have events that no search finds: those of an interrupted erasure, or those that

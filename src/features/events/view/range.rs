@@ -6,6 +6,7 @@ use std::ops::{Bound, RangeBounds};
 use super::codecs::{AsKey, Codecs, RowCodec};
 use super::indexer::Index;
 use super::page::{Page, PageLimit};
+use super::past::Past;
 use super::replica::Selection;
 use super::{Removals, View};
 use crate::Result;
@@ -166,7 +167,8 @@ impl<K: 'static, V: 'static> RowRange<K, V> {
     /// [`ErrorKind::Unencodable`](crate::ErrorKind::Unencodable) for a key of the range. An index also returns the
     /// errors of its function: see [`ViewIndex`](super::ViewIndex).
     pub fn take(mut self, count: usize) -> Result<Vec<(K, V)>> {
-        let page = self.next_page(PageLimit::rows(count))?;
+        let (view, selection) = self.selection()?;
+        let page = view.page(selection, PageLimit::rows(count))?;
         page.iter().map(|(key, value)| self.codec.decode_row(key, value)).collect()
     }
 
@@ -195,11 +197,6 @@ impl<K: 'static, V: 'static> RowRange<K, V> {
         view.count(selection)
     }
 
-    fn next_page(&mut self, limit: PageLimit) -> Result<Page> {
-        let (view, selection) = self.selection()?;
-        view.page(selection, limit)
-    }
-
     /// Returns the view, and its rows after the cursor.
     fn selection(&mut self) -> Result<(&View, Selection<'_>)> {
         let keys = self.keys.as_mut().map_err(|error| error.clone())?;
@@ -225,22 +222,33 @@ impl<K: 'static, V: 'static> IntoIterator for RowRange<K, V> {
     type IntoIter = RowIter<K, V>;
 
     fn into_iter(self) -> RowIter<K, V> {
-        RowIter { range: Some(self), page: Page::default(), returned: 0, removals: None }
+        RowIter {
+            range: Some(self),
+            page: Page::default(),
+            returned: 0,
+            has_more: true,
+            removals: None,
+            past: None,
+        }
     }
 }
 
 /// An iterator over the rows of a [`RowRange`]. It ends after an error.
 ///
-/// It reads one page after the other, so the rows need not fit into memory. Later pages include newer events. After an
-/// erasure, or after a subject was forgotten, it reads the rest of its page again.
+/// It returns the rows of the moment of its first call. It reads one page after the other, and keeps the old values of
+/// the rows that change meanwhile. So only these must fit into memory. An erasure, or a subject that is forgotten, takes
+/// effect at once, so the remaining rows are then those of the moment after it.
 pub struct RowIter<K, V> {
     /// The range of the current page and all later rows. `None` when the iteration has ended.
     range: Option<RowRange<K, V>>,
     page: Page,
     /// How many rows of the page were returned.
     returned: usize,
-    /// The counters of removals before the page was read. `None` before the first page.
+    /// Whether rows may follow those of the page.
+    has_more: bool,
+    /// The counters of removals before the page was read, and its moment. `None` before the first page.
     removals: Option<Removals>,
+    past: Option<Past>,
 }
 
 impl<K: 'static, V: 'static> RowIter<K, V> {
@@ -251,14 +259,24 @@ impl<K: 'static, V: 'static> RowIter<K, V> {
         // These counters change with each erasure, compaction and deletion of an encryption key. There are none at
         // first, so the first call reads a page.
         let removals = Some(range.view.removals()?);
-        let is_used_up = self.returned == self.page.len() && self.page.reaches(ITERATOR_PAGE);
+        let is_used_up = self.returned == self.page.len() && self.has_more;
         if is_used_up || removals != self.removals {
             let last_returned = self.returned.checked_sub(1).and_then(|index| self.page.get(index));
-            // If a bound of the range could not be encoded, `next_page` returns the error.
+            // If a bound of the range could not be encoded, `selection` returns the error.
             if let (Some((key, _)), Ok(keys)) = (last_returned, &mut range.keys) {
                 keys.cursor = Some(key.to_owned());
             }
-            self.page = range.next_page(ITERATOR_PAGE)?;
+            // Each page copies the old values, so it grows with their number.
+            let pages = 1 + self.past.as_ref().map_or(0, |past| past.rows.len()) / ITERATOR_PAGE.rows;
+            let limit = PageLimit {
+                rows: pages * ITERATOR_PAGE.rows,
+                bytes: pages.saturating_mul(ITERATOR_PAGE.bytes),
+            };
+            let (view, selection) = range.selection()?;
+            let (page, past) = view.page_at(selection, limit, self.past.as_ref())?;
+            self.has_more = page.reaches(limit);
+            self.page = page;
+            self.past = Some(past);
             self.returned = 0;
             self.removals = removals;
         }
@@ -276,6 +294,7 @@ impl<K: 'static, V: 'static> Iterator for RowIter<K, V> {
         if !matches!(row, Some(Ok(_))) {
             self.range = None;
             self.page = Page::default();
+            self.past = None;
         }
         row
     }
