@@ -52,7 +52,7 @@ impl World {
     fn on(disk: SimDisk, clock: ManualClock) -> World {
         let store = crate::common::manual(&clock).disk(&disk).open(DIR).unwrap();
         for topic in ["t", "dead"] {
-            store.open_topic(topic, TopicConfig::keep_all()).unwrap();
+            store.topic(topic).or_else(|_| store.create_topic(topic, TopicConfig::keep_all())).unwrap();
         }
         World { clock, disk, store }
     }

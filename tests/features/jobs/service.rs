@@ -465,8 +465,13 @@ fn a_transaction_keeps_the_history_of_its_record_over_a_restart_and_gives_up_a_l
     pool.stop().unwrap();
     let pool = start();
     assert_eq!(hours_until(&world, &pool, HOUR, |progress| progress.dead_lettered == 1), 6);
+    // Nothing has shown that the record is bad, so it comes back when the next one has succeeded.
+    until(|| {
+        world.clock.advance(STEP);
+        pool.progress().dead_lettered == 2
+    });
     assert!(pool.wait_caught_up(PATIENCE).unwrap());
-    assert_eq!((world.numbers("out"), world.numbers("g.dead")), (vec![1, 2, 3], vec![9, 0]));
+    assert_eq!((world.numbers("out"), world.numbers("g.dead")), (vec![1, 2, 3], vec![9, 0, 0]));
 }
 
 #[test]
