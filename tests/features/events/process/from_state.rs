@@ -1,5 +1,7 @@
 //! Deadlines that follow from the state of an aggregate.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use logstead::encryption::{Key, SubjectKeys};
@@ -308,4 +310,65 @@ fn concurrent_sets_only_the_number_of_threads() {
     shop.clock.advance(Duration::from_secs(60));
     settle(manager());
     assert_eq!(shop.rings("alarm-1"), 1);
+}
+
+#[test]
+fn each_of_many_deadlines_at_one_time_costs_a_few_calls() {
+    const RINGS: u32 = 100;
+    let shop = Shop::new();
+    shop.change("alarm-1", [Change::Cancelled]);
+    let calls = Arc::new(AtomicU32::new(0));
+    let counted = Arc::clone(&calls);
+    let next = move |alarm: &Alarm| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        (alarm.rings < RINGS).then_some((minute(0), Change::Rang))
+    };
+    settle(shop.events.aggregates().deadlines(NAME, Query::all(), next).unwrap());
+    assert_eq!(shop.rings("alarm-1"), RINGS);
+    assert!(calls.load(Ordering::Relaxed) < 10 * RINGS, "{calls:?} calls");
+}
+
+#[test]
+fn an_erasure_of_many_streams_cancels_their_timers_with_as_many_syncs_as_that_of_a_few() {
+    let syncs_of = |count: usize| {
+        let shop = Shop::new();
+        let streams = Vec::from_iter((0..count).map(|number| format!("alarm-{number}")));
+        for stream in &streams {
+            shop.change(stream, [Change::Set(minute(1))]);
+        }
+        settle(shop.alarms());
+        let before = shop.disk.counts().syncs;
+        shop.events.erase(streams.iter().map(String::as_str)).unwrap();
+        let syncs = shop.disk.counts().syncs - before;
+        assert_eq!(shop.waiting_timers(), 0);
+        syncs
+    };
+    let [of_few, of_many] = [2, 100].map(syncs_of);
+    assert!(of_many <= of_few + 20, "{of_few} syncs, and then {of_many}");
+}
+
+#[test]
+fn deadlines_leave_their_topic_when_they_are_handled_and_never_before() {
+    const WEEK: Duration = Duration::from_secs(7 * 86_400);
+    for is_of_earlier_version in [false, true] {
+        let shop = Shop::new();
+        if is_of_earlier_version {
+            shop.store.create_topic(DEADLINES, TopicConfig::keep_all().index_keys(true)).unwrap();
+        }
+        let stored_after_a_week = || {
+            shop.clock.advance(WEEK);
+            shop.store.run_retention_now().unwrap();
+            shop.store.topic(DEADLINES).unwrap().partition(0).unwrap().range(..).unwrap().count()
+        };
+        for rings in [1, 2] {
+            shop.change("alarm-1", [Change::Set(shop.events.now_ms() + MINUTE_MS)]);
+            settle(shop.alarms());
+            shop.clock.advance(MINUTE);
+            shop.fire_deadlines();
+            assert_eq!([stored_after_a_week(), stored_after_a_week()], [1, 1]);
+            settle(shop.alarms());
+            assert_eq!(shop.rings("alarm-1"), rings);
+            assert_eq!(stored_after_a_week(), 0);
+        }
+    }
 }
