@@ -32,8 +32,8 @@ pub struct FailingRecord {
 }
 
 impl Store {
-    /// Returns the records whose last attempt has failed in a running worker pool or process manager. Of a failing batch
-    /// that is the first record of each partition or key. `logstead failures` prints them.
+    /// Returns the records whose last attempt has failed in a running worker pool or process manager. Of a failing
+    /// batch that is the first record of each partition or key. `logstead failures` prints them.
     ///
     /// If letters were sent back and no member of their group reads them, the list has the first of each partition. A
     /// read-only store cannot ask the pools. It returns what [services](super::PoolConfig::service) have noted with
@@ -113,12 +113,12 @@ fn failing_in_pool(pool: &PoolContext) -> Vec<FailingRecord> {
 }
 
 impl Group {
-    /// Gives up one record that is [failing](Store::failing_records) in a running worker pool or process manager of this
-    /// group. No other record is skipped or repeated. `logstead skip` does the same.
+    /// Gives up one record that is [failing](Store::failing_records) in a running worker pool or process manager of
+    /// this group. No other record is skipped or repeated. `logstead skip` does the same.
     ///
     /// A pool makes the record a dead letter, in `<group>.dead` if it has no topic for them. A manager goes on without
-    /// the event or the deadline. If the handler has the record now, this waits for the outcome, for up to a minute. The
-    /// group commits the record like any that is done, so after a crash just then it can fail again.
+    /// the event or the deadline. If the handler has the record now, this waits for the outcome, for up to a minute.
+    /// The group commits the record like any that is done, so after a crash just then it can fail again.
     ///
     /// ```
     /// # use logstead::pool::PoolConfig;
@@ -130,7 +130,8 @@ impl Group {
     /// # jobs.recv()?.unwrap().fail("no such product");
     /// for failing in store.failing_records()? {
     ///     if failing.cause == "no such product" {
-    ///         store.group(&failing.group).skip(&failing.partition.topic, failing.partition.partition, failing.offset)?;
+    ///         let place = &failing.partition;
+    ///         store.group(&failing.group).skip(&place.topic, place.partition, failing.offset)?;
     ///     }
     /// }
     /// assert_eq!(store.dead_letters("billing.dead")?.list()?.count(), 1);
