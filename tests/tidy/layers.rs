@@ -16,7 +16,8 @@ const FOLDERS: &[(&str, &[&[&str]])] = &[
         &[
             &["codec"],
             &["handlers", "state", "typed"],
-            &["pool", "timers", "encryption", "stream", "catch_up"],
+            &["pool", "timers", "encryption"],
+            &["stream", "catch_up"],
             &["events"],
         ],
     ),
