@@ -69,8 +69,14 @@ impl Run {
             9..11 => self.in_hand.remove(0).reject("a bug"),
             11..13 => self.in_hand.remove(0).fail("no connection"),
             13 => {
-                for failing in store.failing_records().unwrap() {
-                    store.group("g").skip("t", failing.partition.partition, failing.offset).unwrap();
+                // The list also has letters that the pool has not noticed yet.
+                let records = store.failing_records().unwrap().into_iter();
+                for failing in records.filter(|failing| failing.attempts.is_some()) {
+                    let number = failing.partition.partition;
+                    let skipped = store.group("g").skip("t", number, failing.offset);
+                    // A record that was erased or compacted away gets no letter.
+                    let stored = store.topic("t").unwrap().partition(number).unwrap().get(failing.offset);
+                    assert!(skipped.is_ok() || stored.unwrap().is_none(), "{skipped:?}");
                 }
             }
             14..16 => self.send_back(),
