@@ -208,13 +208,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("Ada logs in as {}", billing.log_in("ADA@example.org")?.ok_or("Ada has no account")?);
 
     let pools = [billing.calendar()?.start()?, billing.payments(charge).start()?];
-    let mut history = billing.events.follow(Query::all(), None)?;
+    let mut history = billing.events.follow(billing.events.query_of::<Change>(), None)?;
     let mut active = 2;
     while active > 0 {
         let event =
             history.next_within(Duration::from_secs(60))?.ok_or("nothing has happened for a minute")?;
         println!("{}: {}", event.stream(), event.kind());
-        active -= u32::from(event.kind() == "Ended");
+        active -= u32::from(matches!(event.decode()?, Change::Ended));
     }
     pools.into_iter().try_for_each(|pool| pool.stop())?;
     Ok(store.close()?)

@@ -134,7 +134,7 @@ enum StockEvent {
 }
 impl EventType for StockEvent {}
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Stock {
     available: u64,
     reserved: BTreeMap<String, u32>,

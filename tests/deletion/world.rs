@@ -55,7 +55,7 @@ pub(crate) enum Note {
 impl EventType for Note {}
 
 /// The state of a stream: all its texts.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Notes(pub(crate) Vec<String>);
 
 impl TypedAggregate for Notes {

@@ -142,7 +142,7 @@ struct Touched;
 impl EventType for Touched {}
 
 /// A state that gets its value from the test, and can have it after a restart only from a snapshot.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct Kept<T>(Vec<T>);
 
 impl<T> Default for Kept<T> {

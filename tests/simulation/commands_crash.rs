@@ -24,7 +24,7 @@ enum Step {
 
 impl EventType for Step {}
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Steps(u64);
 
 impl TypedAggregate for Steps {

@@ -29,7 +29,7 @@ const NO_STEPS: [(&str, &str); 9] = [
     ),
     (
         "The reference has neither types of events nor states of queries.",
-        "Aggregates::command_over Aggregates::snapshots_with Aggregates::snapshot_version Events::snapshots Events::view_with Events::with_type",
+        "Aggregates::command_over Aggregates::snapshots_with Aggregates::snapshot_version Events::snapshots Events::view_with Events::with_type Events::query_of",
     ),
     ("They have a model with threads, `rules_model`.", "Aggregates::deadlines Events::claimed_by"),
     ("It only reads the clock.", "Events::now_ms"),

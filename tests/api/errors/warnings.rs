@@ -57,7 +57,7 @@ struct Counted {}
 
 impl EventType for Counted {}
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Typed(u8);
 
 impl TypedAggregate for Typed {

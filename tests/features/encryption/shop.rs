@@ -34,7 +34,7 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 /// The row of the view that has the data of all customers. Only a shop without encryption has it.
 const ALL: &str = "all";
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Addresses(pub(super) Vec<String>);
 
 /// A type that does not fit the stored events.

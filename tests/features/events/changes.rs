@@ -303,6 +303,11 @@ fn check_snapshots_with<T: EventType + 'static>(known: T, newer: Event) {
             Count(self.0, self.1)
         }
     }
+    impl<T> PartialEq for Count<T> {
+        fn eq(&self, other: &Self) -> bool {
+            self.0 == other.0
+        }
+    }
     impl<T> Default for Count<T> {
         fn default() -> Self {
             Count(0, std::marker::PhantomData)

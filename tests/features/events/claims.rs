@@ -266,3 +266,56 @@ fn a_claim_costs_no_sync_and_reads_no_other_claim() -> Result<()> {
     assert!(after.bytes_read - before.bytes_read < ONE_EVENT_BYTES);
     Ok(())
 }
+
+#[test]
+fn a_claim_without_an_event_is_refused_unless_it_changes_nothing() -> Result<()> {
+    let site = Site::plain()?;
+    let without_event = |stream: &str, value: Option<&str>| {
+        site.users
+            .command(stream)
+            .claim("email", value.map(str::to_owned))
+            .execute(|_| Ok::<_, Error>(None))
+            .is_ok()
+    };
+    assert_eq!([without_event("ada", Some(ADA)), without_event("ada", None)], [false, true]);
+    assert!(site.claim("ada", ADA)?);
+    assert_eq!([Some(ADA), Some(BOB), None].map(|value| without_event("ada", value)), [true, false, false]);
+    assert_eq!([Some(ADA), None].map(|value| without_event("bob", value)), [false, true]);
+    Ok(())
+}
+
+#[test]
+fn a_command_that_copies_the_tags_of_a_claim_takes_no_value() -> Result<()> {
+    let site = Site::plain()?;
+    assert!(site.claim("ada", ADA)?);
+    let claimed = site.events.get(0)?.unwrap();
+    claimed.tags().fold(site.users.command("mail-1"), |command, tag| command.tag(tag)).execute(moved)?;
+    assert_eq!(site.events.claimed_by("email", ADA)?.as_deref(), Some("ada"));
+    Ok(())
+}
+
+#[test]
+fn finding_a_holder_does_not_read_its_later_events() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let store = crate::common::options().disk(&disk).open(DIR)?;
+    let site = Site::on(&store, TopicConfig::default())?;
+    assert!(site.claim("ada", ADA)?);
+    site.events.append(
+        "ada",
+        logstead::events::Expected::Any,
+        vec![Event::new("clicked", "unreadable"); 20],
+    )?;
+    for user in 0..40 {
+        assert!(site.claim(&format!("user-{user}"), &format!("{user}@example.org"))?);
+    }
+    store.close()?;
+    let segment = format!("{DIR}/shop-0/00000000000000000000.log");
+    let at = disk.read_file(&segment)?.windows(10).position(|bytes| bytes == b"unreadable").unwrap();
+    let store = crate::common::options().disk(&disk).open(DIR)?;
+    let site = Site::on(&store, TopicConfig::default())?;
+    // The index is loaded while the events are still intact.
+    assert_eq!(site.events.version("user-0")?, 1);
+    disk.rot(&segment, at as u64, 1)?;
+    assert_eq!(site.events.claimed_by("email", ADA)?.as_deref(), Some("ada"));
+    Ok(())
+}

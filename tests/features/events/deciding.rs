@@ -20,7 +20,7 @@ struct Taken(u32);
 
 impl EventType for Taken {}
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Stock {
     taken: u32,
 }

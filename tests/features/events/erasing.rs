@@ -20,7 +20,7 @@ pub(super) struct Moved(pub(super) String);
 
 impl EventType for Moved {}
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Addresses(pub(super) Vec<String>);
 
 impl TypedAggregate for Addresses {

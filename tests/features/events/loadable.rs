@@ -48,7 +48,7 @@ fn change(lines: &mut Vec<u32>, change: Change) -> bool {
     true
 }
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Cart(Vec<u32>);
 
 impl TypedAggregate for Cart {
@@ -92,7 +92,7 @@ impl Aggregate for OwnCart {
 }
 
 /// All articles that were ever added. Its snapshots look like those of a cart, and have the same name.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 struct History(Vec<u32>);
 
 impl TypedAggregate for History {
@@ -127,6 +127,12 @@ fn load_in_releases(events: &Events, stream: &str, random: &mut Random) {
 
             #[derive(Clone, Default, Serialize, Deserialize)]
             struct Summary { details: Details, articles: HashSet<u32>, #[serde(skip)] applied: u32 }
+
+            impl PartialEq for Summary {
+                fn eq(&self, other: &Summary) -> bool {
+                    (&self.details, &self.articles) == (&other.details, &other.articles)
+                }
+            }
 
             impl TypedAggregate for Summary {
                 type Event = Change;

@@ -144,6 +144,12 @@ impl Version for Third {
 #[serde(bound = "")]
 struct Facts<V>(Vec<Fact>, #[serde(skip)] PhantomData<V>);
 
+impl<V> PartialEq for Facts<V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
+
 impl<V> Default for Facts<V> {
     fn default() -> Self {
         Facts(Vec::new(), PhantomData)

@@ -38,6 +38,12 @@ impl EventType for OfOrder {
 #[serde(bound = "")]
 struct Count<E>(u32, PhantomData<E>);
 
+impl<E> PartialEq for Count<E> {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
+
 impl<E> Default for Count<E> {
     fn default() -> Self {
         Count(0, PhantomData)

@@ -254,3 +254,91 @@ fn a_view_that_is_built_again_gives_a_forgotten_subject_no_row_and_no_key() -> R
     assert!(!keys.contains("bob")?);
     Ok(())
 }
+
+#[test]
+fn a_read_only_view_applies_the_events_that_its_writer_has_not_and_compares_the_query() -> Result<()> {
+    let dir = tempfile::tempdir().unwrap();
+    let events = Events::open(&Store::open(dir.path())?, "hotel")?;
+    let book = || events.append("room-1", Expected::Any, [Event::new("booked", "")]);
+    let of_writer = Sums::open(&events, None, 1)?;
+    book()?;
+    of_writer.view.update()?;
+    book()?;
+    let reader = Events::open(&Store::open_read_only(dir.path())?, "hotel")?;
+    let of_reader = Sums::open(&reader, None, 1)?;
+    assert_eq!(of_reader.read()?, (2, 1));
+    book()?;
+    of_writer.view.update()?;
+    book()?;
+    assert_eq!(of_reader.read()?, (4, 2));
+    let error = Sums::open_with(&reader, Query::kinds(["booked"]), None, 1).err().unwrap();
+    assert!(error.to_string().contains("another version or query"), "{error}");
+    Ok(())
+}
+
+#[test]
+fn a_state_that_its_codec_would_change_gets_no_snapshot() -> Result<()> {
+    #[derive(Clone, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+    struct Bookings {
+        #[serde(skip)]
+        count: u32,
+    }
+    impl logstead::events::TypedAggregate for Bookings {
+        type Event = Change;
+        fn apply(&mut self, _: &Change) {
+            self.count += 1;
+        }
+    }
+    let (store, events) = open_manual(&SimDisk::new(1));
+    events.append("room-1", 0, [Event::encode(&Change::Cleared)])?;
+    for _ in 0..2 {
+        assert_eq!(
+            events.aggregates::<Bookings>().snapshots_with("bookings", 1, Json)?.load("room-1")?.count,
+            1
+        );
+    }
+    assert!(store.stats().failures[0].error.to_string().contains("another state"));
+    Ok(())
+}
+
+#[test]
+fn an_iteration_shows_the_rows_of_one_moment_by_keys_and_by_an_index() -> Result<()> {
+    const ACCOUNTS: u32 = 700;
+    for config in [TopicConfig::default(), TopicConfig::default().encrypted()] {
+        let options = manual(&ManualClock::new(1_700_000_000_000)).disk(&SimDisk::new(1));
+        let store = if config.get_encrypted() { options.keyring(Key::from_bytes([7; 32])) } else { options };
+        let events = Events::open_with(&store.open("/s")?, "bank", config)?;
+        let balances = events.view_with(
+            "balances",
+            Query::all(),
+            ViewConfig::<u32, u32>::new(Json),
+            |event, rows| match serde_json::from_slice::<(u32, u32)>(event.data())? {
+                (account, 0) => Ok(rows.delete(account)?),
+                (account, balance) => Ok(rows.put(account, &balance)?),
+            },
+        )?;
+        let set = |rows: &[(u32, u32)]| {
+            let changes = rows.iter().map(|row| Event::new("set", serde_json::to_vec(row).unwrap()));
+            events.append("ledger", Expected::Any, changes).and(balances.update())
+        };
+        let before = Vec::from_iter((0..ACCOUNTS).map(|account| (account, account + 1)));
+        set(&before)?;
+        let by_balance = balances.index_by(|_, balance| [*balance]);
+        let mut by_keys = balances.rows().into_iter();
+        let mut by_index = by_balance.rows().into_iter();
+        for (account, balance) in before {
+            assert_eq!(by_keys.next().transpose()?, Some((account, balance)));
+            assert_eq!(by_index.next().transpose()?.map(|(_, balance)| balance), Some(balance));
+            if account % 100 == 0 {
+                set(&[
+                    (account, 9_000),
+                    (account + 50, 1),
+                    (ACCOUNTS - 1 - account, 0),
+                    (ACCOUNTS + account, 5),
+                ])?;
+            }
+        }
+        assert!(by_keys.next().is_none() && by_index.next().is_none());
+    }
+    Ok(())
+}

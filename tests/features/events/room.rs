@@ -34,12 +34,18 @@ impl EventType for Change {
     }];
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Room {
     pub(super) days: Vec<u32>,
     /// How many events were applied since the last snapshot was loaded.
     #[serde(skip)]
     pub(super) applied: u32,
+}
+
+impl PartialEq for Room {
+    fn eq(&self, other: &Room) -> bool {
+        self.days == other.days
+    }
 }
 
 impl TypedAggregate for Room {

@@ -124,7 +124,8 @@ fn a_codec_writes_the_snapshots_and_the_events_replace_those_that_it_cannot_read
     let rooms = || events.aggregates::<Room>().snapshots_with("rooms", 4, Json).unwrap();
     let writer = rooms();
     (0..6).for_each(|day| drop(writer.execute("room", book(day)).unwrap()));
-    assert_eq!(*rooms().load("room").unwrap(), Room { days: (0..6).collect(), applied: 2 });
+    let room = rooms().load("room").unwrap();
+    assert_eq!((&room.days, room.applied), (&(0..6).collect(), 2));
     assert_eq!(rooms().load_at_version("room", 5).unwrap().applied, 1);
     assert_eq!(rooms().load_at_version("room", 3).unwrap().days, [0, 1, 2]);
     let other = logstead::codec::Codec::to_vec(&Plain, &7_u32).unwrap();

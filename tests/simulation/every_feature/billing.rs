@@ -35,7 +35,7 @@ enum AccountEvent {
 
 impl EventType for AccountEvent {}
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Account {
     owed_cents: u64,
     reminders: u32,

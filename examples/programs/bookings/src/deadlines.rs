@@ -38,7 +38,7 @@ impl Deadlines {
         })?;
 
         let timers = store.timers("payments")?;
-        let changes = events.subscribe("deadlines", Change::query())?;
+        let changes = events.subscribe("deadlines", events.query_of::<Change>())?;
         let waker = changes.waker();
         Ok(Deadlines { subscriber: std::thread::spawn(move || follow(changes, &timers)), waker, pool })
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logstead::events::{EventType, Query, TypedAggregate, Upgrade};
+use logstead::events::{EventType, TypedAggregate, Upgrade};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -21,11 +21,6 @@ pub(crate) enum Canceller {
 }
 
 impl Change {
-    /// Selects the events of this type. One of another kind cannot be decoded, and would end a reader at each start.
-    pub(crate) fn query() -> Query {
-        Query::kinds(["Booked", "Paid", "Cancelled"])
-    }
-
     /// Names the room and the day.
     pub(crate) fn tag(&self) -> String {
         let (Change::Booked { room, day, .. }
@@ -67,7 +62,7 @@ impl From<logstead::Error> for Failure {
     }
 }
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Room {
     /// By day.
     guests: BTreeMap<u32, String>,

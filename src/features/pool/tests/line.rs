@@ -8,7 +8,7 @@ const KEY: u64 = 7;
 
 /// Returns a schedule in which two events and then a deadline wait in one queue.
 fn two_events_and_a_deadline(records: &[Records]) -> Schedule {
-    let mut schedule = Schedule::new(&PoolConfig::for_manager("t", Some(2)));
+    let mut schedule = Schedule::new(&PoolConfig::for_manager("t", Some(2), false));
     schedule.assign(&name(EVENTS), Some(0), None);
     schedule.assign(&name(DEADLINES), Some(0), None);
     add(&mut schedule, records, DEADLINES, 0..1);

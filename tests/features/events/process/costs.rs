@@ -113,7 +113,7 @@ fn a_replay_reads_no_more_for_each_event_when_a_stream_with_snapshots_is_longer(
     struct Reserved {}
     impl EventType for Reserved {}
 
-    #[derive(Clone, Default, Serialize, Deserialize)]
+    #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
     struct Stock(u64);
     impl TypedAggregate for Stock {
         type Event = Reserved;

@@ -372,3 +372,78 @@ fn deadlines_leave_their_topic_when_they_are_handled_and_never_before() {
         }
     }
 }
+
+/// The manager of a release in which each alarm rings so many minutes early.
+fn early_alarms(shop: &Shop, minutes: u32) -> ProcessManager {
+    let next = move |alarm: &Alarm| Some((alarm.due_ms? - i64::from(minutes) * MINUTE_MS, Change::Rang));
+    shop.events.aggregates().deadlines(NAME, Query::stream_prefix("alarm-"), next).unwrap().version(minutes)
+}
+
+#[test]
+fn a_new_rule_reaches_the_streams_that_wait_also_after_a_rollback() {
+    for run in RUNNERS {
+        let shop = Shop::new();
+        shop.change("alarm-1", [Change::Set(minute(5))]);
+        run(early_alarms(&shop, 0));
+        run(early_alarms(&shop, 4));
+        shop.clock.advance(MINUTE);
+        run(early_alarms(&shop, 4));
+        assert_eq!(shop.rings("alarm-1"), 1);
+        shop.change("alarm-2", [Change::Set(minute(5))]);
+        run(early_alarms(&shop, 0));
+        run(early_alarms(&shop, 4));
+        assert_eq!([shop.rings("alarm-1"), shop.rings("alarm-2")], [1, 1]);
+    }
+}
+
+#[test]
+fn a_review_holds_up_no_deadline_and_no_timeout_and_is_not_repeated() {
+    let shop = Shop::new();
+    shop.change("alarm-old", [Change::Named("old".into())]);
+    settle(early_alarms(&shop, 0));
+    let (gate, reviews) = (Arc::new(std::sync::RwLock::new(())), Arc::new(AtomicU32::new(0)));
+    let release = || {
+        let (gate, reviews) = (Arc::clone(&gate), Arc::clone(&reviews));
+        let next = move |alarm: &Alarm| {
+            if alarm.name.is_some() {
+                reviews.fetch_add(1, Ordering::SeqCst);
+                drop(gate.read());
+            }
+            Some((alarm.due_ms?, Change::Rang))
+        };
+        shop.events.aggregates().deadlines(NAME, Query::stream_prefix("alarm-"), next).unwrap().version(1)
+    };
+    let closed = gate.write().unwrap();
+    let pool = release().start().unwrap();
+    shop.change("alarm-new", [Change::Set(minute(0))]);
+    until(|| shop.rings("alarm-new") == 1);
+    assert!(!pool.wait_caught_up(Duration::from_millis(1)).unwrap());
+    drop(closed);
+    wait_for(&pool);
+    pool.stop().unwrap();
+    settle(release());
+    assert_eq!(reviews.load(Ordering::SeqCst), 1);
+}
+
+#[test]
+fn the_events_of_a_failing_stream_do_not_fill_the_buffer_of_its_manager() {
+    let shop = Shop::new();
+    // Together they are larger than all that a manager keeps in memory.
+    for _ in 0..160 {
+        let unknown = Event::new("OfANewerRelease", vec![b' '; 512 << 10]);
+        shop.events.append("alarm-bad", logstead::events::Expected::Any, [unknown]).unwrap();
+    }
+    shop.change("alarm-good", [Change::Set(minute(0))]);
+    let _pool = shop.alarms().start().unwrap();
+    until(|| shop.rings("alarm-good") == 1);
+}
+
+#[test]
+fn a_new_manager_can_skip_the_history_but_not_its_own_backlog() {
+    let shop = Shop::new();
+    shop.place("order-1");
+    assert_eq!(shop.manager().skip_history().catch_up().unwrap(), 0);
+    shop.place("order-2");
+    assert_eq!(shop.manager().skip_history().catch_up().unwrap(), 1);
+    assert_eq!([shop.kinds("order-1").len(), shop.kinds("order-2").len()], [1, 2]);
+}
