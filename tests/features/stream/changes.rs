@@ -8,6 +8,7 @@ use logstead::pool::HandlerError;
 use logstead::stream::{self, AppConfig, Builder, Session, Sliding, StateStore, Stored, Tumbling, Windowed};
 use logstead::testing::SimDisk;
 use logstead::{CleanupPolicy, ErrorKind, Offset, Store};
+use serde::{Deserialize, Serialize};
 
 use super::{DIR, caught_up, count, counter, once, run, send, store, values, with_topics};
 use crate::common::{cases, seed};
@@ -209,6 +210,38 @@ fn a_table_with_other_types_is_rebuilt_or_refused_unless_they_read_its_rows() {
     assert!(refusal(typed(1_u64, |(n,): (u8,)| (n + 1,)), &store).contains("types"));
     assert!(refusal(typed(1_i64, |row: (u8, u8)| row), &store).contains("types"));
     assert_eq!(rows::<u64, (u64, u8)>(&store, typed(1_u64, |(n, _): (u64, u8)| (n + 1, 0))), [(6, 0)]);
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Visits {
+    count: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct MoreVisits {
+    count: u64,
+    #[serde(default)]
+    again: u64,
+}
+
+#[test]
+fn a_table_whose_rows_gain_a_field_is_rebuilt_if_its_input_is_whole_and_continues_if_not() {
+    for (deleted, again) in [(0, 3), (1, 1)] {
+        let store = store(&[("in", 1)]);
+        send(&store, "in", &[("a", "v", 1); 2]);
+        let before = typed(1_u8, |(row,): (Visits,)| (Visits { count: row.count + 1 },));
+        run(before, &store, once()).stop().unwrap();
+        store.delete_records("in", 0, deleted).unwrap();
+        send(&store, "in", &[("a", "v", 1)]);
+        // The second release has other code too, which alone rebuilds nothing.
+        let releases: [fn(_) -> _; 2] =
+            [|(row,): (MoreVisits,)| (MoreVisits { count: row.count + 1, again: row.again + 1 },), |row| row];
+        for add in releases {
+            let running = run(typed(1_u8, add), &store, once());
+            let (row,) = running.table::<u8, (MoreVisits,)>("counts").unwrap().get(&1).unwrap().unwrap();
+            assert_eq!((row.count, row.again), (3, again));
+        }
+    }
 }
 
 #[test]
