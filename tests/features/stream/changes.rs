@@ -245,6 +245,18 @@ fn a_table_whose_rows_gain_a_field_is_rebuilt_if_its_input_is_whole_and_continue
 }
 
 #[test]
+fn a_table_of_numbers_is_not_read_as_numbers_of_another_type() {
+    let store = store(&[("in", 1)]);
+    send(&store, "in", &[("a", "v", 1)]);
+    let running = run(counter(), &store, once());
+    let error = running.table::<String, f64>("counts").unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::StreamFailed { .. }), "{error}");
+    assert!(error.to_string().contains("u64, so it cannot be read as f64"), "{error}");
+    let bytes = running.table::<String, Vec<u8>>("counts").unwrap().get(&"a".to_owned());
+    assert_eq!(bytes.unwrap().unwrap(), 1_u64.to_be_bytes());
+}
+
+#[test]
 fn after_more_partitions_a_table_continues() {
     let keys: Vec<String> = (0..10).map(|n| n.to_string()).collect();
     let records: Vec<_> = keys.iter().map(|key| (&**key, "v", 1)).collect();
