@@ -18,6 +18,10 @@ mod ordered;
 mod plain;
 mod reason;
 
+use std::cell::Cell;
+
+use crate::base::sync::OnDrop;
+
 #[cfg(feature = "serde")]
 pub use json::Json;
 pub use ordered::{Key, Ordered, Prefix};
@@ -101,6 +105,19 @@ pub(crate) fn write<T, C: Codec<T> + ?Sized>(
         codec.decode(bytes).map_err(|why| Unreadable("bytes", why))?;
     }
     Ok(())
+}
+
+thread_local! {
+    /// Whether the value that this thread encodes is a key, and so must have the same bytes as each equal one.
+    static IS_KEY: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Calls `write`, which encodes a key.
+#[inline]
+pub(crate) fn as_key<T>(write: impl FnOnce() -> T) -> T {
+    let _restore = OnDrop(|| IS_KEY.set(false));
+    IS_KEY.set(true);
+    write()
 }
 
 /// Like [`write()`], into a new vector.

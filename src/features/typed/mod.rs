@@ -141,7 +141,8 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
             })
         };
         bytes.clear();
-        let has_key = self.keys.write(key, &mut bytes).map_err(|why| unencodable("key", why))?;
+        let has_key =
+            codec::as_key(|| self.keys.write(key, &mut bytes)).map_err(|why| unencodable("key", why))?;
         // The value follows the key in `bytes`, so the record keeps the length of the key.
         let key = has_key.then_some(bytes.len());
         let has_value = self.values.write(value, &mut bytes).map_err(|why| unencodable("value", why))?;

@@ -1,4 +1,4 @@
-//! Notes the entries of the maps whose type `serde` hides, while a value is serialized on this thread.
+//! Notes the entries of the maps and the lists whose type `serde` hides, while a value is serialized on this thread.
 
 use std::any::type_name;
 use std::cell::{Cell, RefCell};
@@ -12,6 +12,7 @@ type Key = Vec<u8>;
 
 thread_local! {
     static COUNT: Cell<usize> = const { Cell::new(0) };
+    pub(super) static HAS_LIST: Cell<bool> = const { Cell::new(false) };
     /// `None` unless [`keys_in`] runs.
     static KEYS: RefCell<Option<Vec<Key>>> = const { RefCell::new(None) };
 }
@@ -32,6 +33,14 @@ pub(super) fn note<K: Serialize + ?Sized, V: ?Sized>(key: &K) -> serde_json::Res
         KEYS.with_borrow_mut(|keys| keys.get_or_insert_default().push(json));
     }
     Ok(())
+}
+
+/// Notes a list of the type `L` if `serde` has copied it into its own `Content`, which hides whether it is a set.
+#[inline]
+pub(super) fn note_list<L>() {
+    if type_name::<L>().ends_with("::Content>") {
+        HAS_LIST.set(true);
+    }
 }
 
 /// Returns the number of entries that `serialize` notes.
