@@ -17,7 +17,7 @@ use logstead::encryption::Key;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
 use logstead::pool::{HandlerError, OnError, OrderBy, PoolConfig, PoolProgress, WorkerPool};
 use logstead::state::StateStorage;
-use logstead::stream::{AppConfig, Builder};
+use logstead::stream::{AppConfig, Builder, Tumbling};
 use logstead::{
     Acks, CleanupPolicy, Compression, Durability, ProducerConfig, Record, Store, StoreOptions, Topic,
     TopicConfig, header,
@@ -562,6 +562,30 @@ fn a_stream_table_in_a_database_commits_before_its_changed_rows_fill_the_memory(
     let backlog = Backlog::with(options, Shape { value_bytes: 100_000, records: 200, ..SMALL });
     let peak = peak_of(|| backlog.load_table(MIB));
     assert!(peak < 16 * MIB, "{peak} bytes");
+}
+
+#[test]
+fn windows_that_close_together_are_not_in_memory_together() {
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let backlog = Backlog::new(Shape { value_bytes: 1_000, records: 20_000, partitions: 1, ..SMALL });
+    let closed = backlog.topic("closed", TopicConfig::keep_all());
+    let run = || {
+        let app = Builder::new("windows");
+        let windows = app.stream::<String, String>("t").group_by_key().windowed_by(Tumbling::of_hours(1));
+        windows.emit_on_window_close().reduce(|first, _| first).to_stream().to("closed");
+        let config = AppConfig::default().storage(StateStorage::database(MIB)).max_future(Duration::MAX);
+        backlog.run_to_end(app, config);
+    };
+    run();
+    backlog
+        .store
+        .producer()
+        .unwrap()
+        .send_all([Record::to("t").key("late").value("").timestamp_ms(1 << 50)])
+        .unwrap();
+    let peak = peak_of(run);
+    assert!(peak < PRODUCER + 10 * MIB, "{peak} bytes");
+    backlog.scan(&closed);
 }
 
 #[test]

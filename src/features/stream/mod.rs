@@ -34,7 +34,6 @@
 //! - A table takes the record that arrives last, not the one with the latest timestamp.
 //! - If a `filter` of a table keeps no state, it emits a deletion for each row that does not pass, even for a row that
 //!   has never passed.
-//! - A count over the rows of a table stays at 0 when the last row of a group is gone.
 //!
 //! # Corrected results
 //!
@@ -68,7 +67,8 @@
 //!
 //! # Other differences from Kafka Streams
 //!
-//! - A window or join without a named grace period has one of a minute.
+//! - A window or join without a named grace period has one of at least a minute.
+//! - A count over the rows of a table is deleted after it has become 0.
 //! - No record moves the stream time beyond the store's clock.
 //! - A record without a timestamp fails only in a step that needs one.
 //! - Changelogs get each changed row once per commit, in a format of their own.
@@ -82,8 +82,8 @@
 //!   have windows. A look-up would not do there, because one record can change both tables, and a window can expire in
 //!   one table first. If only one table has windows, and the other merely has windows as its keys, the join finds only
 //!   the windows that the first table still retains.
-//! - If you call `named` on the result of a `filter`, `map_values`, `suppress` or join of a table with windows, that
-//!   result keeps the rows of all windows. They do not expire with those of its source.
+//! - If you call `named` on the result of a `filter`, `map_values`, `suppress` or join of a table with windows, its
+//!   old windows expire too: see [`Table::retention`].
 //! - If timestamps are equal, a table gets its record before a stream that is joined with it. Otherwise the topic that
 //!   was declared first goes first.
 //! - You cannot choose the number of partitions of a repartition, nor name the state of joins and processors.
@@ -107,6 +107,7 @@ mod describe;
 mod dispatch;
 mod driver;
 mod edge;
+mod expiry;
 mod fault;
 mod foreign_key;
 mod grace;

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use super::builder::Builder;
+use super::expiry::Expiry;
 use super::fault::StepResult;
 use super::graph::{Graph, StateSpec};
 use super::ids::{StateId, StepId};
@@ -14,7 +15,7 @@ use super::pair::{NO_TAG, Pair};
 use super::serde::{Stored, copied};
 use super::state::{Layout, Rows, StateLookup};
 use super::table::{Getter, Table, TableNode, TableWindows, rows_getter};
-use super::task::{MemorySlot, Task, TaskLocal};
+use super::task::Task;
 
 /// Returns the row of a join of two tables.
 pub(super) type Join<A, B, R> = Arc<dyn Fn(Option<&A>, Option<&B>) -> Option<R> + Send + Sync>;
@@ -25,22 +26,6 @@ struct PairedJoin<K, A, B, R> {
     table: Arc<TableNode<K, R>>,
     expiry: Option<Expiry>,
 }
-
-/// When the pairs of windows are removed.
-struct Expiry {
-    /// How long a pair stays after the end of its window.
-    after: i64,
-    /// The states before the join that close windows or hold results back.
-    clocks: Vec<StateId>,
-    countdown: MemorySlot<Countdown>,
-}
-
-/// The number of changes before the next search for expired pairs. It begins at the number of pairs, so the searches
-/// take a constant time for each change.
-#[derive(Default)]
-struct Countdown(usize);
-
-impl TaskLocal for Countdown {}
 
 /// Returns true if a lookup in `table` reads a state whose changes also reach `other`. A table without stored rows
 /// passes the lookup on to its parent steps.
@@ -89,7 +74,7 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
         join: Join<A, B, R>,
     ) -> Table<'b, K, R> {
         let windows = TableWindows::joined(self.windows, other.windows);
-        let expiry = windows.map(|windows| Expiry::new(self.app, step, windows));
+        let expiry = windows.map(|windows| Expiry::new(&self.app.graph(), step, windows));
         let pairs = Rows::new(self.app.graph().state::<K, Pair<A, B>>(Layout::Plain, step));
         let paired = Arc::new(PairedJoin { pairs, join, table: TableNode::new(), expiry });
         // When one table changes, the row of the other table is looked up if possible, so that no result pairs a new
@@ -190,60 +175,7 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
             self.table.put(task, key, &new, time)?;
             self.table.send(task, key, &new, &old, time)?;
         }
-        self.remove_expired(task, key)
-    }
-
-    /// Removes the pairs of expired windows. That needs a scan of all pairs, so it is done only when a countdown in the
-    /// memory of the task has run out. `changed` is the key that was just updated.
-    fn remove_expired(&self, task: &mut Task, changed: &K) -> StepResult {
-        let (Some(expiry), Some((changed_start, _))) = (&self.expiry, changed.window_bounds()) else {
-            return Ok(());
-        };
-        if let Countdown(changes_until_scan @ 1..) = task.memory(&expiry.countdown) {
-            *changes_until_scan -= 1;
-            return Ok(());
-        }
-        // The time is at most the start of the window of `changed`, because a step advances its stream time before it
-        // emits its closed windows in order. So later windows may still arrive.
-        let now = expiry.clocks.iter().map(|state| task.clock(*state).now).fold(changed_start, i64::min);
-        let mut expired = Vec::new();
-        let mut remaining_pairs = 0;
-        self.pairs.scan(task, |stored_key, key, _| {
-            match key.window_bounds() {
-                Some((_, end)) if end.saturating_add(expiry.after) < now => {
-                    expired.push(stored_key.to_owned())
-                }
-                _ => remaining_pairs += 1,
-            }
-            true
-        })?;
-        // The next scan comes after as many changes as there are pairs left.
-        task.memory(&expiry.countdown).0 = remaining_pairs;
-        for key in &expired {
-            self.pairs.remove_stored(task, key)?;
-        }
-        Ok(())
-    }
-}
-
-impl Expiry {
-    /// Computes when the pairs of `join` expire. After the end of its window, a pair stays for the longest retention of
-    /// the states before the join, and at least until the window closes. The time for which results are held back is
-    /// added.
-    fn new(app: &Builder, join: StepId, windows: TableWindows) -> Expiry {
-        // Each task counts down in this slot of its memory the changes until its next scan for expired pairs.
-        let countdown = app.memory();
-        let graph = app.graph();
-        let upstream_steps = graph.upstream_in_part(join);
-        // The stream time of these states decides the expiry: they have windows, or hold results back.
-        let is_upstream_with_clock = |id: &StateId| {
-            let state = &graph.states[id.0];
-            upstream_steps.contains(&state.step) && (state.layout.has_windows() || state.close.is_some())
-        };
-        let clocks: Vec<_> = (0..graph.states.len()).map(StateId).filter(is_upstream_with_clock).collect();
-        let retentions = clocks.iter().filter_map(|id| graph.states[id.0].layout.retention());
-        let longest = retentions.fold(windows.closes_after, i64::max);
-        let after = longest.saturating_add(windows.held_for.unwrap_or(0));
-        Expiry { after, clocks, countdown }
+        let retention = 0;
+        self.expiry.as_ref().map_or(Ok(()), |expiry| expiry.sweep(task, self.pairs, key, retention))
     }
 }

@@ -53,6 +53,11 @@ impl Semantics {
         self == Semantics::Corrected
     }
 
+    /// Whether a count over the rows of a table is deleted at 0. Kafka Streams keeps a row for each group forever.
+    pub(super) fn deletes_empty_groups(self) -> bool {
+        self == Semantics::Corrected
+    }
+
     /// Whether a join of tables stores its pairs where a lookup could find other rows than it has joined.
     pub(super) fn stores_pairs(self) -> bool {
         self == Semantics::Corrected

@@ -69,7 +69,8 @@ fn the_dead_letter_of_a_forgotten_subject_makes_no_key_and_is_not_sent_back() {
             "stream" => {
                 let app = Builder::new("app");
                 app.stream::<String, String>("jobs").for_each(move |_, _| forget_and_fail().unwrap());
-                let config = AppConfig::default().on_error(OnError::dead_letter("dead"));
+                // A deleted key aborts a transaction with its letter, and the next run skips the forgotten record.
+                let config = AppConfig::default().on_error(OnError::dead_letter("dead")).exactly_once(false);
                 let running = app.start_with(&store, config).unwrap();
                 assert!(running.wait_caught_up(PATIENCE).unwrap());
                 running.stop().unwrap();

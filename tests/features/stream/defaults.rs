@@ -1,10 +1,11 @@
 //! With default settings, an application drops no record that is up to a minute late, and emits each final result once.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use logstead::stream::{
-    AppConfig, Builder, Hopping, JoinWithin, Json, Session, Sliding, Table, TestDriver, TimeWindows,
+    AppConfig, Builder, Hopping, JoinWithin, Json, Serde, Session, Sliding, Table, TestDriver, TimeWindows,
     Tumbling, Windowed,
 };
 use serde::{Deserialize, Serialize};
@@ -54,6 +55,23 @@ fn each_kind_of_window_takes_a_record_that_is_a_minute_late_and_no_later_one() {
             topology(&app);
             assert_eq!(run(app, &store, AppConfig::default()).dropped().late, late, "kind {kind}");
         }
+    }
+}
+
+#[test]
+fn a_long_window_stays_open_for_another_length_unless_its_close_is_awaited() {
+    const HOUR: i64 = 60 * MINUTE;
+    let records = [0, 2 * HOUR - 1, 1, 2 * HOUR, 2].map(|time| ("in", "a", time));
+    let expected = [&["0: 1", "3600: 1", "0: 2", "7200: 1"][..], &["0: 1"], &["0: 1"]];
+    for (kind, expected) in expected.into_iter().enumerate() {
+        let app = Builder::new("app");
+        let hours = app.stream::<String, String>("in").group_by_key().windowed_by(Tumbling::of_hours(1));
+        write_counts(&match kind {
+            0 => hours.count(),
+            1 => hours.emit_on_window_close().count(),
+            _ => hours.count().suppress_until_window_closes(),
+        });
+        assert_eq!(results(app, &records), expected);
     }
 }
 
@@ -246,6 +264,20 @@ fn a_suppression_after_a_join_emits_a_window_once_although_one_table_lags_or_pau
 }
 
 #[test]
+fn a_suppression_after_a_join_of_rankings_waits_for_the_one_that_lags() {
+    let app = Builder::new("app");
+    let [views, clicks] = ["views", "clicks"].map(|topic| {
+        let minutes = app.stream::<String, String>(topic).group_by_key().windowed_by(Tumbling::of_minutes(1));
+        minutes.count().top(1, |_, count| *count)
+    });
+    write_counts(
+        &views.left_join(&clicks, |_, clicks| u64::from(clicks.is_some())).suppress_until_window_closes(),
+    );
+    let records = [("views", 58), ("views", 360), ("clicks", 59), ("clicks", 300)];
+    assert_eq!(results(app, &records.map(|(topic, second)| (topic, "ad", second * SECOND))), ["0: 1"]);
+}
+
+#[test]
 fn a_suppression_after_a_join_waits_in_all_partitions_and_across_restarts() {
     let store = store(&[("views", 4), ("clicks", 4), ("out", 1)]);
     let ads = ["a", "b", "c", "d", "e", "f"];
@@ -375,4 +407,92 @@ fn a_hidden_map_with_an_order_of_its_own_keeps_its_bytes() {
             br#"{"type":"Tagged","Error":"","Warning":""}"#
         );
     }
+}
+
+#[derive(Serialize, Deserialize)]
+struct Flat<T> {
+    #[serde(flatten)]
+    inner: T,
+}
+
+impl<T: Serialize + serde::de::DeserializeOwned + 'static> Json for Flat<T> {}
+
+#[test]
+fn a_hidden_hash_map_without_a_random_seed_has_the_same_bytes_however_it_was_filled() {
+    use logstead::codec::Codec;
+    for (count, first) in [2, 3, 9].into_iter().flat_map(|count| (0..12).map(move |first| (count, first))) {
+        let spellings = [(0, false), (0, true), (50, false), (500, true)].map(|(capacity, is_reversed)| {
+            let mut inner =
+                HashMap::with_capacity_and_hasher(capacity, BuildHasherDefault::<DefaultHasher>::new());
+            let mut names = Vec::from_iter((first..first + count).map(|name| format!("label {name}")));
+            if is_reversed {
+                names.reverse();
+            }
+            for name in names {
+                inner.insert(name, 1_u8);
+            }
+            String::from_utf8(logstead::codec::Json.to_vec(&Flat { inner }).unwrap()).unwrap()
+        });
+        assert!(spellings.iter().all(|json| *json == spellings[0]), "{spellings:?}");
+    }
+}
+
+/// A map whose order is a part of its value.
+struct Entries(Vec<(String, u8)>);
+
+impl Serialize for Entries {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.0.iter().map(|(key, value)| (key, value)))
+    }
+}
+
+impl<'de> Deserialize<'de> for Entries {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Entries(Vec::new()))
+    }
+}
+
+impl<'de> serde::de::Visitor<'de> for Entries {
+    type Value = Entries;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("a map")
+    }
+
+    fn visit_map<A: serde::de::MapAccess<'de>>(mut self, mut map: A) -> Result<Entries, A::Error> {
+        while let Some(entry) = map.next_entry()? {
+            self.0.push(entry);
+        }
+        Ok(self)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+enum Labelled<T> {
+    Counter { labels: T },
+}
+
+#[test]
+fn a_key_with_a_hidden_hash_set_is_refused_and_a_list_or_a_value_is_not() {
+    fn key_bytes<K: Serde>(key: fn() -> K) -> logstead::Result<String> {
+        let app = Builder::new("app");
+        app.stream::<(), ()>("in").select_key(move |(), ()| key()).to("out");
+        let mut driver = TestDriver::new(app)?;
+        driver.push("in", (), (), 0)?;
+        Ok(driver.read::<String, ()>("out")?.remove(0).key)
+    }
+    fn labelled<T: FromIterator<u8>>() -> Flat<Labelled<T>> {
+        Flat { inner: Labelled::Counter { labels: [2, 1].into_iter().collect() } }
+    }
+    for _ in 0..10 {
+        let error = key_bytes(labelled::<HashSet<u8>>).unwrap_err();
+        assert!(error.to_string().contains("use a BTreeSet"), "{error}");
+    }
+    assert_eq!(key_bytes(labelled::<Vec<u8>>).unwrap(), r#"{"Counter":{"labels":[2,1]}}"#);
+    let entries = || Flat { inner: Entries(vec![("b".to_owned(), 1), ("a".to_owned(), 2)]) };
+    assert_eq!(key_bytes(entries).unwrap(), r#"{"b":1,"a":2}"#);
+
+    let app = Builder::new("app");
+    app.stream::<(), ()>("in").map_values(|(), ()| labelled::<HashSet<u8>>()).to("out");
+    TestDriver::new(app).unwrap().push("in", (), (), 0).unwrap();
 }

@@ -231,3 +231,34 @@ fn an_application_that_has_missed_a_tombstone_names_the_reset_that_mends_its_tab
     logstead::stream::reset(&store, "app").unwrap();
     assert_eq!(role_of_bob().unwrap(), None);
 }
+
+#[test]
+fn late_records_are_logged_whenever_their_number_has_doubled() {
+    struct Lines(std::sync::Mutex<Vec<String>>);
+    static LINES: Lines = Lines(std::sync::Mutex::new(Vec::new()));
+    impl log::Log for Lines {
+        fn enabled(&self, _: &log::Metadata<'_>) -> bool {
+            true
+        }
+
+        fn log(&self, line: &log::Record<'_>) {
+            self.0.lock().unwrap().push(line.args().to_string());
+        }
+
+        fn flush(&self) {}
+    }
+    if crate::common::ran_alone(late_records_are_logged_whenever_their_number_has_doubled) {
+        return;
+    }
+    log::set_logger(&LINES).unwrap();
+    log::set_max_level(log::LevelFilter::Warn);
+    let store = store(&[("in", 1)]);
+    send(&store, "in", &[("a", "v", 1_000_000)]);
+    send(&store, "in", &[("b", "v", 0); 7]);
+    let app = Builder::new("app");
+    app.stream::<String, ()>("in").group_by_key().windowed_by(logstead::stream::Tumbling::of_ms(1)).count();
+    run(app, &store, AppConfig::default()).stop().unwrap();
+    let lines = || LINES.0.lock().unwrap().clone();
+    super::until(|| lines().into_iter().find(|line| line.contains("dropped 4 late records")));
+    assert_eq!(lines().iter().filter(|line| line.contains("late records")).count(), 3);
+}

@@ -99,7 +99,8 @@ fn a_commit_that_fails_stores_neither_offsets_nor_rows() {
         let store = with_topics(manual(&clock).disk(&disk).open(DIR).unwrap(), &[("in", 2)]);
         let keys: Vec<String> = (0..200).map(|n| format!("{n:0500}")).collect();
         send(&store, "in", &keys.iter().map(|key| (&**key, "v", 1)).collect::<Vec<_>>());
-        let running = run(counter(), &store, AppConfig::default());
+        // With these settings, only the stop commits.
+        let running = run(counter(), &store, AppConfig::default().exactly_once(false));
         let used: usize =
             disk.files().iter().map(|file| disk.read_file(file).map_or(0, |bytes| bytes.len())).sum();
         disk.set_capacity(Some(used as u64 + room));
@@ -374,7 +375,7 @@ fn a_join_of_windows_waits_for_the_side_that_lags_and_a_table_without_a_clock_is
                 .count()
         });
         let y = if has_clock { y } else { y.to_stream().repartition().to_table() };
-        x.join(&y, |x, y| x + y).named("both");
+        x.join(&y, |x, y| x + y).named("both").retention(HOUR);
         let records = [("a", "v", 3), ("a", "v", 12), ("a", "v", 102)];
         send(&store, "x", &records);
         let running = run(app, &store, once());
@@ -393,7 +394,8 @@ fn by_default_an_application_commits_within_thirty_seconds() {
     // An application commits more often just after its start, so only the second round tests the default interval.
     for (end, seconds) in [(1, 50), (2, 30)] {
         send(&store, "in", &[("a", "v", 1)]);
-        caught_up(&running);
+        // A call of `wait_caught_up` would cause a commit.
+        super::until(|| (count(&running, "counts", "a") == Some(end as u64)).then_some(()));
         clock.advance(Duration::from_secs(seconds));
         let deadline = std::time::Instant::now() + PATIENCE;
         while committed(&store) < end {

@@ -91,23 +91,26 @@ fn an_application_commits_soon_after_its_start() {
 }
 
 #[test]
-fn after_a_crash_tables_count_once_and_results_are_sent_again() {
-    let (clock, disk) = (logstead::clock::ManualClock::new(1_000), logstead::testing::SimDisk::new(1));
-    let open = |disk: &logstead::testing::SimDisk| {
-        crate::common::manual(&clock).disk(disk).open(super::DIR).unwrap()
-    };
-    let start = |store: &logstead::Store| {
-        let app = Builder::new("app");
-        let counts = app.stream::<String, String>("in").group_by_key().count().named("counts");
-        counts.to_stream().flatten().map(|key, count| (key.clone(), count.to_string())).to("out");
-        run(app, store, AppConfig::default())
-    };
-    let store = super::with_topics(open(&disk), &[("in", 1), ("out", 1)]);
-    send(&store, "in", &[("a", "v", 1)]);
-    start(&store).stop().unwrap();
-    send(&store, "in", &[("a", "v", 2)]);
-    let _running = start(&store);
-    let next = open(&disk.kill());
-    assert_eq!(super::count(&start(&next), "counts", "a"), Some(2));
-    assert_eq!(super::values(&next, "out")["a"], ["1", "2", "2"]);
+fn after_a_crash_tables_count_once_and_results_are_sent_again_only_if_the_program_allows_it() {
+    let at_least_once = AppConfig::default().exactly_once(false);
+    for (config, results) in [(AppConfig::default(), &["1", "2"][..]), (at_least_once, &["1", "2", "2"])] {
+        let (clock, disk) = (logstead::clock::ManualClock::new(1_000), logstead::testing::SimDisk::new(1));
+        let open = |disk: &logstead::testing::SimDisk| {
+            crate::common::manual(&clock).disk(disk).open(super::DIR).unwrap()
+        };
+        let start = |store: &logstead::Store| {
+            let app = Builder::new("app");
+            let counts = app.stream::<String, String>("in").group_by_key().count().named("counts");
+            counts.to_stream().flatten().map(|key, count| (key.clone(), count.to_string())).to("out");
+            run(app, store, config.clone())
+        };
+        let store = super::with_topics(open(&disk), &[("in", 1), ("out", 1)]);
+        send(&store, "in", &[("a", "v", 1)]);
+        start(&store).stop().unwrap();
+        send(&store, "in", &[("a", "v", 2)]);
+        let _running = start(&store);
+        let next = open(&disk.kill());
+        assert_eq!(super::count(&start(&next), "counts", "a"), Some(2));
+        assert_eq!(super::values(&next, "out")["a"], results);
+    }
 }

@@ -89,6 +89,20 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         Ok(())
     }
 
+    /// Removes those rows in the next part of a sweep whose windows end before `end`.
+    pub(in crate::features::stream) fn remove_windows(
+        &self,
+        task: &impl StateLookup,
+        end: i64,
+    ) -> StepResult {
+        let state = &mut *task.state(self.state);
+        let is_old = |key: K| key.window_bounds().is_some_and(|(_, own_end)| own_end < end);
+        for key in state.sweep(&[], |state, key| Ok(Some(is_old(state.key_of(key)?))))? {
+            state.remove(&key)?;
+        }
+        Ok(())
+    }
+
     /// Calls `visit` with the rows whose keys begin with these bytes.
     pub(in crate::features::stream) fn scan_prefix(
         state: &mut LocalState,
