@@ -4,17 +4,13 @@
 //! These rows are not sorted by time, so a sweep reads them all. One begins whenever the time has advanced by half of
 //! their retention. So each row is read a few times, and `Clock::closed_to` has the time of the last sweep.
 
-use std::time::Duration;
-
 use super::fault::StepResult;
 use super::graph::Graph;
 use super::ids::{StateId, StepId};
-use super::serde::{Serde, Stored};
+use super::serde::Stored;
 use super::state::{Rows, StateLookup};
-use super::table::{Table, TableWindows};
 use super::task::Task;
-use super::windows::Windowed;
-use crate::base::config::to_ms;
+use super::windows::TableWindows;
 
 /// A table with final results keeps them for this many lengths of a window, so that programs can read them.
 const FINAL_LENGTHS: i64 = 1_000;
@@ -69,24 +65,5 @@ impl Expiry {
         }
         let end = swept_at.saturating_sub(retention);
         rows.remove_windows(task, end)
-    }
-}
-
-impl<K: Serde, V: Stored> Table<'_, Windowed<K>, V> {
-    /// Keeps the rows of this table at least for this long after the end of their windows, and then removes them
-    /// without a change for the later steps. It is for the result of a `filter`, `map_values`, suppression or join. An
-    /// aggregation has [its own setting](super::TimeWindowedStream::retention).
-    ///
-    /// By default, a [named](Table::named) table keeps a window as long as the aggregation before it. If its rows have
-    /// waited for the close of their windows or in a suppression, it keeps them for 1,000 times the length of a window.
-    /// A table that version 0.2 has stored keeps all windows until it gets a retention.
-    pub fn retention(self, duration: Duration) -> Self {
-        self.keep_rows();
-        if self.node.expiry.get().is_none() {
-            let why = "Table::retention needs a filter, map_values, suppression or join of an aggregation in windows";
-            self.app.graph().record_mistake(why.to_owned());
-        }
-        let _ = self.node.retention.set(i64::try_from(to_ms(duration)).unwrap_or(i64::MAX));
-        self
     }
 }

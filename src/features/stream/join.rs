@@ -8,7 +8,8 @@ use super::graph::StepKind;
 use super::paired_join::Join;
 use super::serde::{Data, Stored};
 use super::steps::{Partitioning, Stream};
-use super::table::{Getter, Table, TableNode, TableWindows, rows_getter};
+use super::table::{Getter, Table, TableNode, rows_getter};
+use super::windows::TableWindows;
 
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Joins each record with the current row of its key in a table. Records whose key has no row are left

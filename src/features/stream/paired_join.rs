@@ -14,8 +14,9 @@ use super::ids::{StateId, StepId};
 use super::pair::{NO_TAG, Pair};
 use super::serde::{Stored, copied};
 use super::state::{Layout, Rows, StateLookup};
-use super::table::{Getter, Table, TableNode, TableWindows, rows_getter};
+use super::table::{Getter, Table, TableNode, rows_getter};
 use super::task::Task;
+use super::windows::TableWindows;
 
 /// Returns the row of a join of two tables.
 pub(super) type Join<A, B, R> = Arc<dyn Fn(Option<&A>, Option<&B>) -> Option<R> + Send + Sync>;
