@@ -7,10 +7,6 @@
 //!
 //! A step is code, so only stored events show what it changes. No step is ever called with a new event.
 
-use std::collections::HashMap;
-
-use parking_lot::Mutex;
-
 use super::kinds::Changes;
 use super::selector::Selector;
 use super::{Event, Events, Query, RecordedEvent};
@@ -19,17 +15,13 @@ use crate::{Offset, Result};
 /// The steps are tried on this many of the last events of a kind, once in each run.
 const SAMPLED_EVENTS: usize = 100;
 
-/// The value of the header for each kind, by the name of its type and that type's number of steps.
-#[derive(Debug, Default)]
-pub(super) struct NeededSteps(Mutex<HashMap<(&'static str, usize), HashMap<String, usize>>>);
-
 impl Events {
     /// Sets the header `logstead-needs` of an event that a type with these changes has encoded.
     pub(super) fn add_needed_steps(&self, changes: &Changes, event: &mut Event) {
         if changes.steps == 0 {
             return;
         }
-        let NeededSteps(by_type) = &self.inner.types.needed_steps;
+        let by_type = &self.inner.types.needed_steps;
         let key = (changes.name, changes.steps);
         let known = by_type.lock().get(&key).and_then(|by_kind| by_kind.get(&event.kind).copied());
         let needed = known.unwrap_or_else(|| {

@@ -166,38 +166,33 @@ impl TypeFilter {
         self.types.all().iter().any(|known| known.late_tags.contains(tag, position))
     }
 
-    /// Registers the type as which `event`, one of the returned events, is being decoded. Returns an error if the reader
-    /// has skipped events because that type was not known, or if the event only shares its kind with that type.
+    /// Registers the type as which one of the returned events is being decoded. Returns an error if the reader has
+    /// skipped events because that type was not known.
     #[cfg(feature = "serde")]
-    pub(super) fn check_type(
-        &self,
-        changes: super::kinds::Changes,
-        event: &super::RecordedEvent,
-    ) -> Result<()> {
-        let is_known = self.types.has(&changes);
-        if is_known && !self.has_matched_by_shared_kind(&self.types, event) {
+    pub(super) fn check_type(&self, changes: super::kinds::Changes) -> Result<()> {
+        if self.types.has(&changes) {
             return Ok(());
         }
         // All handles of the event store were dropped, so there is nothing to register the type with.
         let Some(inner) = self.events.upgrade() else { return Ok(()) };
-        let events = Events { inner };
-        let types = events.inner.types.now();
-        // An earlier event of this reader can have registered the type and checked the reader.
-        let is_checked = is_known || types.has(&changes) && self.read.lock().checked_types == types.len();
-        if !is_checked {
-            events.inner.types.add(changes);
-            self.check(&events)?;
+        // An earlier event of this reader has registered the type and checked the reader.
+        let types = inner.types.now();
+        if types.has(&changes) && self.read.lock().checked_types == types.len() {
+            return Ok(());
         }
-        if self.has_matched_by_shared_kind(&types, event) {
-            super::owner::check_reader(&events, event, changes.name)?;
-        }
-        Ok(())
+        inner.types.add(changes);
+        self.check(&Events { inner })
     }
 
+    /// Returns the event store if several types have this stored kind, and the query can match it in any stream.
     #[cfg(feature = "serde")]
-    fn has_matched_by_shared_kind(&self, types: &Types, event: &super::RecordedEvent) -> bool {
+    #[inline]
+    pub(super) fn store_if_shared(&self, kind: &[u8]) -> Option<Events> {
         let is_by_kind = |item: &super::query::QueryItem| !item.kinds.is_empty() && !item.names_streams();
-        types.is_shared(event.kind_bytes()) && self.query.items.iter().any(is_by_kind)
+        if !self.types.is_shared(kind) || !self.query.items.iter().any(is_by_kind) {
+            return None;
+        }
+        self.events.upgrade().map(|inner| Events { inner })
     }
 
     /// Returns an error if the reader has skipped an event that matches its query with the event types that are

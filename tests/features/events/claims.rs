@@ -100,10 +100,12 @@ fn a_refusal_a_repetition_and_a_command_without_own_events_change_no_claim() -> 
     let claiming = |email: &str| site.users.command("user-1").claim("email", email.to_owned());
     claiming(ADA).once("sign up").execute(moved)?;
     assert!(claiming(BOB).once("sign up").execute(moved)?.is_repeated());
-    claiming(BOB).execute(|_| Ok::<_, Error>(None))?;
+    claiming(BOB).execute(|_| Ok::<_, Error>(None)).err().unwrap();
     claiming(BOB).execute(|_| Err::<[Moved; 1], Box<dyn std::error::Error>>("no".into())).err().unwrap();
     claiming(BOB)
-        .execute_across(|state, others| others.append(&site.users, "user-2", moved(state)?).map(|()| None))?;
+        .execute_across(|state, others| others.append(&site.users, "user-2", moved(state)?).map(|()| None))
+        .err()
+        .unwrap();
     assert_eq!([site.holder(ADA)?, site.holder(BOB)?], ["user-1", "nobody"]);
     Ok(())
 }

@@ -212,6 +212,7 @@ fn a_view_of_bytes_has_prefixes_and_ranges_too() {
     assert_eq!(keys(view.prefix("room/7/").after("z").rev()), ["room/7/b", "room/7/a"]);
     assert_eq!(keys(view.range("hall"..="room/7/a")), ["hall", "room/7/a"]);
     // The same rows, with types.
+    drop(view);
     assert_eq!(texts(&events, database()).get("hall").unwrap().unwrap(), "x");
 }
 

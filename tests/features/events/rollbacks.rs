@@ -80,6 +80,9 @@ fn an_older_manager_stops_at_a_renamed_event_and_is_listed() -> Result<()> {
         store.stats().failures.iter().any(|failure| failure.error.to_string().contains("newer release"))
     });
     pool.stop()?;
+    // The newer release comes back, and does not know the old type.
+    drop(events);
+    let events = Events::open(&store, "library")?;
     assert_eq!(events.process_manager("shelving", events.query_of::<New>(), |_, _| Ok(())).catch_up()?, 1);
     Ok(())
 }

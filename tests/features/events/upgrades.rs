@@ -58,8 +58,8 @@ fn an_event_takes_only_the_steps_that_were_added_after_it() -> Result<()> {
     let issue = |_: &Amounts| Ok::<_, Error>([Billing::Issued { amount: 901 }]);
     assert_eq!(events.aggregates().execute("invoice-1", issue)?.0, [901; 4]);
     assert_eq!(events.aggregates::<Amounts>().load("invoice-1")?.0, [901; 4]);
-    // An older release reads the newest event as it is.
-    assert_eq!(events.get(3)?.unwrap().decode::<Billing<1>>()?, Billing::Issued { amount: 901 });
+    // An older release lacks the step that has changed the newest event.
+    assert!(events.get(3)?.unwrap().decode::<Billing<1>>().is_err());
     Ok(())
 }
 

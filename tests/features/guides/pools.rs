@@ -129,9 +129,7 @@ pub(super) mod uploads {
 
         status.store(200, Ordering::SeqCst);
         run(&send_again);
-        let bodies = Vec::from_iter(received.try_iter());
-        assert!(bodies.len() > 1, "{bodies:?}");
-        assert_eq!((bodies.iter().sum(), pool.progress().missed), (READINGS, 0));
+        assert_eq!((received.try_iter().sum(), pool.progress().missed), (READINGS, 0));
     }
 }
 

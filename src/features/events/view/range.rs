@@ -236,8 +236,8 @@ impl<K: 'static, V: 'static> IntoIterator for RowRange<K, V> {
 /// An iterator over the rows of a [`RowRange`]. It ends after an error.
 ///
 /// It returns the rows of the moment of its first call. It reads one page after the other, and keeps the old values of
-/// the rows that change meanwhile. So only these must fit into memory. An erasure, or a subject that is forgotten, takes
-/// effect at once, so the remaining rows are then those of the moment after it.
+/// the rows that change meanwhile. So only these must fit into memory. An erasure, or a subject that is forgotten,
+/// takes effect at once, so the remaining rows are then those of the moment after it.
 pub struct RowIter<K, V> {
     /// The range of the current page and all later rows. `None` when the iteration has ended.
     range: Option<RowRange<K, V>>,

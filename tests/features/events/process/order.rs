@@ -164,7 +164,7 @@ fn without_concurrent_the_waiting_events_go_first_after_a_failed_deadline() {
     let (report, reports) = mpsc::channel();
     let (release, released) = mpsc::channel::<()>();
     let released = Mutex::new(released);
-    let manager = shop.events.process_manager(NAME, Query::kinds(["noted"]), move |_, _| {
+    let manager = shop.events.process_manager(NAME, Query::kinds(["noted", "placed"]), move |_, _| {
         counter.fetch_add(1, SeqCst);
         Ok(())
     });

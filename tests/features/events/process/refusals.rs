@@ -68,7 +68,9 @@ fn no_subscription_or_consumer_takes_the_events_of_a_running_manager() {
     let shop = Shop::new();
     let pool = shop.manager().start().unwrap();
     let mut subscription = shop.events.subscribe(NAME, Query::all()).unwrap();
-    let mut consumer = shop.store.group(NAME).consume(["shop"]).unwrap();
+    assert_says(shop.store.group(NAME).consume(["shop"]), "choose another name");
+    shop.store.create_topic("other", logstead::TopicConfig::default()).unwrap();
+    let mut consumer = shop.store.group(NAME).consume(["other"]).unwrap();
     assert_says(subscription.next_within(Duration::ZERO), "runs alone");
     assert_says(consumer.poll(Duration::ZERO), "runs alone");
     shop.place("a");

@@ -98,8 +98,9 @@ fn a_deadline_comes_although_new_events_never_stop() {
     // Each call waits until the test has taken its message.
     let (of_event, calls) = mpsc::sync_channel(0);
     let of_deadline = of_event.clone();
-    let manager =
-        shop.events.process_manager(NAME, Query::kinds(["noted"]), move |_, _| Ok(of_event.send("event")?));
+    let manager = shop
+        .events
+        .process_manager(NAME, Query::kinds(["noted", "placed"]), move |_, _| Ok(of_event.send("event")?));
     let pool = manager.on_deadline(move |_, _| Ok(of_deadline.send("deadline")?)).unwrap().start().unwrap();
     shop.clock.advance(TIME_TO_PAY);
     until(|| pool.progress().partitions.iter().any(|it| it.topic == DEADLINES && it.buffered > 0));
