@@ -1,5 +1,7 @@
 //! Deadlines that follow from the state of an aggregate.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use logstead::encryption::{Key, SubjectKeys};
@@ -308,4 +310,20 @@ fn concurrent_sets_only_the_number_of_threads() {
     shop.clock.advance(Duration::from_secs(60));
     settle(manager());
     assert_eq!(shop.rings("alarm-1"), 1);
+}
+
+#[test]
+fn each_of_many_deadlines_at_one_time_costs_a_few_calls() {
+    const RINGS: u32 = 100;
+    let shop = Shop::new();
+    shop.change("alarm-1", [Change::Cancelled]);
+    let calls = Arc::new(AtomicU32::new(0));
+    let counted = Arc::clone(&calls);
+    let next = move |alarm: &Alarm| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        (alarm.rings < RINGS).then_some((minute(0), Change::Rang))
+    };
+    settle(shop.events.aggregates().deadlines(NAME, Query::all(), next).unwrap());
+    assert_eq!(shop.rings("alarm-1"), RINGS);
+    assert!(calls.load(Ordering::Relaxed) < 10 * RINGS, "{calls:?} calls");
 }
