@@ -89,7 +89,7 @@ fn administer(store: &Store, op: &Op) -> Result<Answer> {
             Answer::SentBack { report }
         }
         Op::CancelTimer { topic, id } => {
-            Answer::Found { was_found: store.cancel_timer(&topic.find(store)?, id)? }
+            Answer::Found { was_found: store.cancel_timers(&topic.find(store)?, &[id])? > 0 }
         }
         Op::Abort { id } => {
             // A read-only store knows an ongoing transaction only by its producer id, so accept that as the id too.

@@ -327,3 +327,22 @@ fn each_of_many_deadlines_at_one_time_costs_a_few_calls() {
     assert_eq!(shop.rings("alarm-1"), RINGS);
     assert!(calls.load(Ordering::Relaxed) < 10 * RINGS, "{calls:?} calls");
 }
+
+#[test]
+fn an_erasure_of_many_streams_cancels_their_timers_with_as_many_syncs_as_that_of_a_few() {
+    let syncs_of = |count: usize| {
+        let shop = Shop::new();
+        let streams = Vec::from_iter((0..count).map(|number| format!("alarm-{number}")));
+        for stream in &streams {
+            shop.change(stream, [Change::Set(minute(1))]);
+        }
+        settle(shop.alarms());
+        let before = shop.disk.counts().syncs;
+        shop.events.erase(streams.iter().map(String::as_str)).unwrap();
+        let syncs = shop.disk.counts().syncs - before;
+        assert_eq!(shop.waiting_timers(), 0);
+        syncs
+    };
+    let [of_few, of_many] = [2, 100].map(syncs_of);
+    assert!(of_many <= of_few + 20, "{of_few} syncs, and then {of_many}");
+}
