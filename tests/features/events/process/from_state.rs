@@ -346,3 +346,29 @@ fn an_erasure_of_many_streams_cancels_their_timers_with_as_many_syncs_as_that_of
     let [of_few, of_many] = [2, 100].map(syncs_of);
     assert!(of_many <= of_few + 20, "{of_few} syncs, and then {of_many}");
 }
+
+#[test]
+fn deadlines_leave_their_topic_when_they_are_handled_and_never_before() {
+    const WEEK: Duration = Duration::from_secs(7 * 86_400);
+    for is_of_earlier_version in [false, true] {
+        let shop = Shop::new();
+        if is_of_earlier_version {
+            shop.store.create_topic(DEADLINES, TopicConfig::keep_all().index_keys(true)).unwrap();
+        }
+        let stored_after_a_week = || {
+            shop.clock.advance(WEEK);
+            shop.store.run_retention_now().unwrap();
+            shop.store.topic(DEADLINES).unwrap().partition(0).unwrap().range(..).unwrap().count()
+        };
+        for rings in [1, 2] {
+            shop.change("alarm-1", [Change::Set(shop.events.now_ms() + MINUTE_MS)]);
+            settle(shop.alarms());
+            shop.clock.advance(MINUTE);
+            shop.fire_deadlines();
+            assert_eq!([stored_after_a_week(), stored_after_a_week()], [1, 1]);
+            settle(shop.alarms());
+            assert_eq!(shop.rings("alarm-1"), rings);
+            assert_eq!(stored_after_a_week(), 0);
+        }
+    }
+}
