@@ -11,6 +11,7 @@
 //! 2. `handlers`, `state` and `typed`
 //! 3. `pool`, `timers`, `encryption`, `stream` and `catch_up`
 //! 4. `events`, whose process managers run on a pool and on timers
+//! 5. `forgetting`, which takes forgotten subjects out of all of them
 
 pub(crate) mod catch_up;
 pub mod codec;
@@ -18,6 +19,8 @@ pub mod codec;
 pub mod encryption;
 #[cfg(feature = "events")]
 pub mod events;
+#[cfg(feature = "encryption")]
+mod forgetting;
 pub(crate) mod handlers;
 pub mod pool;
 #[cfg(any(feature = "events", feature = "stream"))]

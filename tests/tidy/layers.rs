@@ -18,6 +18,7 @@ const FOLDERS: &[(&str, &[&[&str]])] = &[
             &["handlers", "state", "typed"],
             &["pool", "timers", "encryption", "stream", "catch_up"],
             &["events"],
+            &["forgetting"],
         ],
     ),
     ("ops", &[&["archive"], &["inspect"], &["inbox", "shell"], &["fuzzing"]]),

@@ -79,7 +79,8 @@ impl PassphraseKey {
         // If the topic has been given more than `COPIES` partitions, it is opened with that number. Only the first
         // `COPIES` partitions are used.
         let partitions = store.topic(TOPIC).map_or(0, |topic| topic.partitions()).max(COPIES.unsigned_abs());
-        let topic = store.open_topic(TOPIC, TopicConfig::keep_all().partitions(partitions))?;
+        let topic =
+            store.open_topic(TOPIC, TopicConfig::keep_all().partitions(partitions).encrypted_if(false))?;
         let (key, wrapped) = self.open_or_create_key(&topic, passphrase)?;
         // Each of these partitions holds a copy of the encrypted key. Write it where it is missing, and erase the older
         // records. That also completes a change of the passphrase that a crash has interrupted. If this fails, the next

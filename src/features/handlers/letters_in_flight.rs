@@ -53,7 +53,7 @@ impl LettersInFlight {
 
     /// Waits for the copies of those records of `topic` for whose partition and offset `is_gone` returns `true`. Other
     /// copies can wait for space for a long time.
-    #[cfg(feature = "events")]
+    #[cfg(any(feature = "encryption", feature = "events"))]
     pub(crate) fn wait(
         store: &Store,
         topic: &str,

@@ -140,6 +140,10 @@ mod window_results;
 mod windowed_topics;
 mod windows;
 
+#[cfg(feature = "events")]
+pub(crate) use app::erase_with_tables;
+#[cfg(feature = "encryption")]
+pub(crate) use app::remove_forgotten;
 pub use app::{AppConfig, DroppedRecords, RunningApp, reset};
 pub use builder::Builder;
 pub use describe::Description;

@@ -15,7 +15,6 @@ use super::stored::{POSITION, RowLookup};
 use crate::base::sync::Arc;
 use crate::base::types::TopicRole;
 use crate::features::events::kinds::Selector;
-use crate::features::events::snapshot_erasure::commit_written;
 use crate::features::events::{Events, Query, RecordedEvent};
 use crate::features::state::row_key;
 use crate::reading::SharedRecord;
@@ -122,7 +121,7 @@ impl Events {
             return Ok(None);
         }
         let partition = topic.raw_partition(0)?;
-        commit_written(&partition)?;
+        partition.commit_written()?;
         let position = match partition.last_of(POSITION) {
             Ok(None) if definition.is_none() => {
                 // After a power cut, all records of a view can be in a quarantine file.

@@ -38,6 +38,7 @@ pub(super) fn fill(
     // First the states that get the old input again, then those that only get the rows of stored tables.
     let is_filled = fill_all(RowSource::Rebuilt, context, plan, resume, states)?
         && fill_all(RowSource::Empty, context, plan, resume, states)?;
+    super::erasure::leave_out_forgotten(context, plan, resume, states)?;
     // Now compute the states that are new, or whose source is new.
     states
         .compute_unstored(|computed, source| is_filled && !(is_restored(computed) && is_restored(source)))?;

@@ -3,6 +3,7 @@
 mod decryption;
 
 use std::borrow::Cow;
+use std::hash::{BuildHasher, RandomState};
 
 use super::envelope::{self, Envelopes, OVERHEAD, Visible};
 use super::hashed::{ROW, is_hashed};
@@ -52,7 +53,8 @@ impl LogCipher {
     pub(crate) fn new(keyring: &SharedKeyring, topic: &TopicName, partition: i32) -> LogCipher {
         let is_changelog = TopicRole::Changelog.fits(topic.as_str());
         let is_view = TopicRole::View.fits(topic.as_str());
-        let first_salt = fastrand::u32(..);
+        // The keys of this hasher come from the operating system. A program could seed the generator of `fastrand`.
+        let first_salt = RandomState::new().hash_one(partition) as u32;
         LogCipher {
             keyring: keyring.clone(),
             topic: topic.clone(),
@@ -80,6 +82,16 @@ impl LogCipher {
         Ok(match self.find(KeyId(id))? {
             KeyLookup::Key(key) if key.id() == KeyId(id) => Some(key.for_index(salt)),
             _ => None,
+        })
+    }
+
+    /// Returns a test for the records whose keys were deleted on purpose, if any were. Lost keys may be found again.
+    pub(crate) fn forgotten_records(&self) -> Option<impl Fn(&RawRecord<'_>) -> bool> {
+        self.keyring.deletions().ok()?.filter(|deletions| *deletions != 0)?;
+        let lost = ask(|| self.keyring.get(self.topic.as_str())?.lost()).ok()?;
+        Some(move |record: &RawRecord<'_>| {
+            let head = envelope_of(record).and_then(envelope::parse_head);
+            head.is_some_and(|(id, _)| !lost.contains(&id) && matches!(self.find(id), Ok(KeyLookup::Erased)))
         })
     }
 
