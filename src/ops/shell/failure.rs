@@ -169,7 +169,7 @@ fn explain(error: &Error) -> (String, u8) {
 }
 
 /// Pairs of advice in the library's error messages and its replacement for a shell user.
-pub const COMMANDS: [(&str, &str); 15] = [
+pub const COMMANDS: [(&str, &str); 16] = [
     ("find out with Inbox::ask_again", "look at the store before you repeat the command"),
     ("call Store::recover, or open the store again", "repeat the command, which recovers the partition"),
     (
@@ -188,6 +188,10 @@ pub const COMMANDS: [(&str, &str); 15] = [
     (", seek and commit, or reset the group", ", or \"logstead reset\""),
     (", or raise StoreOptions::index_memory_bytes", ""),
     ("change them with Store::update_topic", "change them with \"logstead alter\""),
+    (
+        "TopicConfig::encrypted or TopicConfig::plain",
+        "logstead.encrypted=true or logstead.encrypted=false, or give \"logstead write --create\" the flag --plain",
+    ),
 ];
 
 /// Rewrites an error message for the shell: replaces calls of the library by commands, and drops advice that has no

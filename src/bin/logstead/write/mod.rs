@@ -100,6 +100,9 @@ pub(crate) struct Write {
     /// encrypted
     #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true)]
     create: Option<Option<u32>>,
+    /// Create the topic without encryption, although the store has keys
+    #[arg(long, requires = "create")]
+    plain: bool,
     /// How batches are compressed: none, lz4, zstd, snappy or gzip
     #[arg(long, value_name = "CODEC", default_value = "none")]
     compression: Compression,
@@ -272,7 +275,11 @@ impl Write {
     /// Returns the configuration of a topic for `--create`. `partitions` applies if that option has no number.
     fn new_config(&self, common: &Common, partitions: u32) -> TopicConfig {
         let config = TopicConfig::default().partitions(self.create.flatten().unwrap_or(partitions));
-        if common.key_file.is_some() { config.encrypted() } else { config }
+        match common.key_file {
+            _ if self.plain => config.plain(),
+            Some(_) => config.encrypted(),
+            None => config,
+        }
     }
 
     /// Opens the store and the topic, and with `--create` creates them. `stay` says how long the command keeps the

@@ -180,7 +180,8 @@ fn open_position_topic(
     compression: Compression,
 ) -> Result<Partition, Failure> {
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
-    let config = if Settings::of(&topic.config()).is_on(ENCRYPTED) { config.encrypted() } else { config };
+    let config =
+        if Settings::of(&topic.config()).is_on(ENCRYPTED) { config.encrypted() } else { config.plain() };
     let store = inbox.store();
     if store.topic(name).is_err() {
         // If `topic` accepts no rows through an inbox, fail before the other topic is created. The outlet is opened
