@@ -34,7 +34,6 @@ impl Forgets for Store {
         results.push(super::stream::remove_forgotten(self, deletions));
         let is_deleted = |error: &Error| matches!(error.kind(), ErrorKind::TopicDeleted { .. });
         results.retain(|result| !result.as_ref().is_err_and(is_deleted));
-        let topics = results.into_iter().collect::<Result<Vec<_>>>()?.concat();
-        if topics.is_empty() { Ok(()) } else { Err(ErrorKind::CopiesRemain { topics }.into()) }
+        Error::check_no_copies(results.into_iter().collect::<Result<Vec<_>>>()?.concat())
     }
 }

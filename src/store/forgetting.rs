@@ -3,7 +3,7 @@
 use std::any::Any;
 
 use super::{OpenState, Store, StoreHandle, StoreInner};
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::failures::Work;
 use crate::base::sync::{Arc, Mutex, Weak};
 
@@ -20,16 +20,20 @@ impl Store {
     /// Makes the store known to its keyring, and follows the deletions of keys that it has missed while it was closed.
     pub(super) fn join_keyring(&self) {
         self.keyring().used_by(Arc::<StoreInner>::downgrade(self.shared()));
-        match self.remove_forgotten() {
-            Err(error) if matches!(error.kind(), ErrorKind::CopiesRemain { .. }) => {
-                self.failures().warn(format_args!("{error}"));
-            }
-            removed => self.report_forgotten(&removed),
+        // The store must open nevertheless, and other errors are listed.
+        if let Err(error) = self.clean_after_deletion()
+            && leaves_copies(&error)
+        {
+            self.failures().warn(format_args!("{error}"));
         }
     }
 
-    pub(crate) fn report_forgotten(&self, removed: &Result<()>) {
-        self.failures().report(Work::Keys, "the copies of forgotten subjects", removed);
+    /// Calls [`Forgets::remove_forgotten`], and lists its error if a later call can succeed.
+    pub(crate) fn clean_after_deletion(&self) -> Result<()> {
+        let removed = self.remove_forgotten();
+        let listed = removed.clone().or_else(|error| if leaves_copies(&error) { Ok(()) } else { Err(error) });
+        self.failures().report(Work::Keys, "the copies of forgotten subjects", &listed);
+        removed
     }
 
     /// Returns the store that a keyring was told of, unless it is closed. The handle does not keep it open.
@@ -39,4 +43,8 @@ impl Store {
         let open = Mutex::new(OpenState { resources: None, outcome: Ok(()) });
         Some(Store(Arc::new(StoreHandle { shared, open })))
     }
+}
+
+fn leaves_copies(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::CopiesRemain { .. })
 }

@@ -143,13 +143,20 @@ mod of_records {
         offsets: &[Vec<Offset>],
         erase: impl FnOnce() -> Result<()>,
     ) -> Result<Vec<String>> {
-        if offsets.iter().all(Vec::is_empty) {
+        // The data can be in a table although its records have left the topic.
+        let mut has_lost_records = false;
+        for number in numbers(topic.partitions()) {
+            let partition = topic.raw_partition(number)?;
+            has_lost_records |= partition.try_log_start_offset()? > 0
+                || topic.settings().get_cleanup_policy().compact && partition.was_rewritten()?;
+        }
+        if !has_lost_records && offsets.iter().all(Vec::is_empty) {
             return erase().map(|()| Vec::new());
         }
         without_runs(store, topic.name(), || {
             let mut remaining = Vec::new();
             for app in stored_apps(store) {
-                erase_in_app(store, &app, topic, offsets, &mut remaining)?;
+                erase_in_app(store, &app, topic, offsets, has_lost_records, &mut remaining)?;
             }
             erase().map(|()| remaining)
         })
@@ -160,6 +167,7 @@ mod of_records {
         app: &str,
         topic: &Topic,
         offsets: &[Vec<Offset>],
+        has_lost_records: bool,
         remaining: &mut Vec<String>,
     ) -> Result<()> {
         // If the offsets are unknown, the application can have processed all records.
@@ -180,13 +188,14 @@ mod of_records {
                 offsets.retain(|offset| *offset < position.offset);
             }
         }
+        let has_processed = processed.iter().any(|offsets| !offsets.is_empty());
         for state in description.states.iter().filter(|state| state.sources.contains_key(topic.name())) {
             let Some(changelog) = store.find_topic(&changelog_name(app, &state.name))? else { continue };
             if can_be_built_again(store, state)? {
                 delete_changelog(store, changelog.name())?;
-            } else if processed.iter().any(|offsets| !offsets.is_empty()) && has_rows(&changelog)? {
-                let is_table_of_topic = state.derived == progress::Derived::FromLastRecords;
-                if !is_table_of_topic || !erase_rows(topic, &processed, offsets, &changelog)? {
+            } else if (has_processed || has_lost_records) && has_rows(&changelog)? {
+                let has_known_keys = has_processed && state.derived == progress::Derived::FromLastRecords;
+                if !has_known_keys || !erase_rows(topic, &processed, offsets, &changelog)? {
                     remaining.push(changelog.name().to_owned());
                 }
             }
