@@ -63,7 +63,7 @@ fn aes(payload: &Payload, count: u64) -> f64 {
 fn main() {
     let payload = &Payload::incompressible(1_024);
     let count = payload.records_in(support::run_bytes());
-    let configs = || [page_cache().encrypted(), page_cache()];
+    let configs = || [page_cache().encrypted(), page_cache().plain()];
     if support::wants("encryption/send") {
         let [encrypted, plain] =
             configs().map(|config| move || Filled::new(config.clone()).send(payload, count));

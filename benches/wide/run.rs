@@ -92,6 +92,7 @@ impl Run {
         }
         let options = match &self.subjects {
             Some(subjects) => Store::options().keyring(subjects.clone()),
+            None if self.cipher == Cipher::None => Store::options(),
             None => Store::options().keyring(key),
         };
         Ok(options.open(self.path("data"))?)

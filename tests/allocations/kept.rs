@@ -32,7 +32,7 @@ fn held_bytes<T>(form: Form, keep: fn(Records) -> T) -> usize {
     let store = options.keyring(Key::random().unwrap()).open(dir.path()).unwrap();
     let config = TopicConfig::keep_all().durability(Durability::PageCache);
     let config = if form == Form::Encrypted { config.encrypted() } else { config };
-    let topic = store.create_topic("t", config).unwrap();
+    let topic = store.create_topic("t", crate::common::plain_by_default(config)).unwrap();
     let compression = if form == Form::Compressed { Compression::Lz4 } else { Compression::None };
     let producer = store.producer_with(ProducerConfig::default().compression(compression)).unwrap();
     for number in 0..BATCHES {
@@ -90,7 +90,7 @@ fn an_event_store_keeps_no_data_of_a_committed_event() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::options().maintenance(Maintenance::Manual).open(dir.path()).unwrap();
     let append = |name: &str| {
-        let events = Events::open(&store, name).unwrap();
+        let events = Events::open_with(&store, name, TopicConfig::default().plain()).unwrap();
         events.append("scan", 0, [Event::new("scanned", vec![7; DATA_BYTES])]).unwrap();
         events
     };

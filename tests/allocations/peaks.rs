@@ -130,7 +130,9 @@ impl Backlog {
 
     fn topic(&self, name: &str, config: TopicConfig) -> Topic {
         let config = config.durability(Durability::PageCache).compression(self.shape.compression);
-        self.store.open_topic(name, config.partitions(self.shape.partitions)).unwrap()
+        self.store
+            .open_topic(name, crate::common::plain_by_default(config.partitions(self.shape.partitions)))
+            .unwrap()
     }
 
     /// Sends as many records as the backlog has to a new topic.
@@ -238,7 +240,7 @@ impl Backlog {
     }
 
     fn events(&self) -> Events {
-        Events::open(&self.store, "events").unwrap()
+        Events::open_with(&self.store, "events", TopicConfig::default().plain()).unwrap()
     }
 }
 
@@ -362,8 +364,8 @@ fn stream(at: &Backlog) {
 fn timers(at: &Backlog) {
     // This store fires timers only when it is told to, so they are all due together.
     let store = Store::options().maintenance(Maintenance::Manual).open(at.path("timers")).unwrap();
-    store.create_topic("due", TopicConfig::keep_all()).unwrap();
-    let timers = store.timers("timers").unwrap();
+    store.create_topic("due", TopicConfig::keep_all().plain()).unwrap();
+    let timers = store.timers_with("timers", TopicConfig::default().plain()).unwrap();
     let config = ProducerConfig::default().compression(at.shape.compression).batch_size(128 << 10);
     let producer = store.producer_with(config).unwrap();
     for numbers in at.shape.writes() {
@@ -419,7 +421,7 @@ fn dead_letters(at: &Backlog) {
     // A pool waits for each letter, so about a thousand of them are enough.
     let spacing = at.shape.records.div_ceil(1_000);
     let calls = AtomicUsize::new(0);
-    at.store.open_topic("dead", TopicConfig::keep_all().durability(Durability::PageCache)).unwrap();
+    at.store.open_topic("dead", TopicConfig::keep_all().durability(Durability::PageCache).plain()).unwrap();
     let config = PoolConfig::default().on_error(OnError::dead_letter("dead")).breaker_failures(u32::MAX);
     at.slow_start("failing", config, move || {
         let fails = calls.fetch_add(1, Ordering::Relaxed).is_multiple_of(spacing);
@@ -429,7 +431,12 @@ fn dead_letters(at: &Backlog) {
 
 fn send_back(at: &Backlog) {
     let config = TopicConfig::keep_all().durability(Durability::PageCache).compression(at.shape.compression);
-    add_letters(&at.store, &at.store.open_topic("letters", config).unwrap(), 0..at.shape.records, &at.value);
+    add_letters(
+        &at.store,
+        &at.store.open_topic("letters", crate::common::plain_by_default(config)).unwrap(),
+        0..at.shape.records,
+        &at.value,
+    );
     assert_eq!(at.store.dead_letters("letters").unwrap().send_back().unwrap().sent, at.shape.records as u64);
 }
 

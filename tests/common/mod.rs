@@ -127,8 +127,17 @@ pub(crate) fn options() -> StoreOptions {
 
 /// A store without background threads, with a clock that only the test moves.
 pub(crate) fn manual(clock: &ManualClock) -> StoreOptions {
-    let options = options().maintenance(logstead::admin::Maintenance::Manual).clock(clock.clone());
-    options.keyring(logstead::encryption::Key::from_bytes([7; 32]))
+    options().maintenance(logstead::admin::Maintenance::Manual).clock(clock.clone())
+}
+
+/// Like [`manual`], with a keyring.
+pub(crate) fn with_key(clock: &ManualClock) -> StoreOptions {
+    manual(clock).keyring(logstead::encryption::Key::from_bytes([7; 32]))
+}
+
+/// Lets a store with a keyring accept settings that may or may not ask for encryption.
+pub(crate) fn plain_by_default(config: logstead::TopicConfig) -> logstead::TopicConfig {
+    if config.get_encrypted() { config } else { config.plain() }
 }
 
 /// The codecs of this build.

@@ -7,7 +7,7 @@ use logstead::clock::{Clock, ManualClock};
 use logstead::testing::SimDisk;
 use logstead::{CleanupPolicy, IsolationLevel, Record, Store, Topic, TopicConfig};
 
-use crate::common::{self, Random, manual};
+use crate::common::{self, Random};
 use crate::world::DAY;
 
 pub(crate) const LAG: Duration = Duration::from_secs(3_600);
@@ -31,13 +31,17 @@ impl Bench {
     pub(crate) fn open(disk: SimDisk, clock: ManualClock) -> Bench {
         disk.set_time_ms(clock.now_ms());
         // Only a part of the keys fits into memory.
-        let store = manual(&clock).disk(&disk).cleaner_dedupe_buffer_bytes(2_048).open("/data").unwrap();
+        let store = crate::common::with_key(&clock)
+            .disk(&disk)
+            .cleaner_dedupe_buffer_bytes(2_048)
+            .open("/data")
+            .unwrap();
         Bench { disk, clock, store }
     }
 
     pub(crate) fn new(config: TopicConfig) -> Bench {
         let bench = Bench::open(SimDisk::new(1), ManualClock::new(1_800_000_000_000));
-        bench.store.create_topic("t", config).unwrap();
+        bench.store.create_topic("t", crate::common::plain_by_default(config)).unwrap();
         bench
     }
 

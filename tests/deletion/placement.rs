@@ -136,7 +136,7 @@ fn records_without_keys_markers_timers_and_choices_before_the_growth_leave_the_r
     let partition = bench.topic().partition(1).unwrap();
     partition.append([Record::to("t").value("no key")], None, Acks::All).unwrap();
     bench.store.delete_records("t", 1, -1).unwrap();
-    let timers = bench.store.timers("timers").unwrap();
+    let timers = bench.store.timers_with("timers", TopicConfig::default().plain()).unwrap();
     timers.send_after("id", Duration::ZERO, record(&key, Some("second"))).unwrap();
     assert_eq!(timers.fire_due().unwrap(), 1);
     bench.store.update_topic("t", compacted()).unwrap();

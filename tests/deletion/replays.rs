@@ -20,7 +20,7 @@ fn compact_away_tombstones(store: &Store, clock: &ManualClock, topic: &str) {
 #[test]
 fn idle_keys_of_subjects_learn_that_one_was_forgotten_and_give_it_a_new_key() {
     let clock = ManualClock::new(1_800_000_000_000);
-    let vault = manual(&clock).disk(&SimDisk::in_memory()).open("/vault").unwrap();
+    let vault = crate::common::with_key(&clock).disk(&SimDisk::in_memory()).open("/vault").unwrap();
     let idle = SubjectKeys::open(&vault).unwrap();
     let store = manual(&clock).keyring(idle.clone()).disk(&SimDisk::in_memory()).open("/data").unwrap();
     let topic = store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();

@@ -91,7 +91,7 @@ impl World {
     fn open(deletion: &'static Deletion, disk: SimDisk, now_ms: i64) -> Result<World> {
         let clock = ManualClock::new(now_ms as u64);
         disk.set_time_ms(now_ms);
-        let vault = manual(&clock).disk(&disk).open(VAULT_DIR)?;
+        let vault = crate::common::with_key(&clock).disk(&disk).open(VAULT_DIR)?;
         let subjects = SubjectKeys::open(&vault)?;
         let store = manual(&clock).keyring(subjects.clone()).disk(&disk).open(DATA_DIR)?;
         Ok(World { deletion, disk, clock, subjects, store, secrets_end: Vec::new() })
@@ -124,11 +124,13 @@ impl World {
         match self.deletion.source {
             Source::Topic => {
                 let config = TopicConfig::keep_all().partitions(2).index_keys(true).index_headers(["tag"]);
-                self.store.open_topic(TOPIC, (self.deletion.configure)(config)).map(drop)
+                self.store
+                    .open_topic(TOPIC, crate::common::plain_by_default((self.deletion.configure)(config)))
+                    .map(drop)
             }
             Source::Events => {
                 let config = (self.deletion.configure)(TopicConfig::default());
-                Events::open_with(&self.store, TOPIC, config).map(drop)
+                Events::open_with(&self.store, TOPIC, crate::common::plain_by_default(config)).map(drop)
             }
         }
     }

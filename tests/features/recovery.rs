@@ -45,14 +45,14 @@ impl Site {
         let disk = SimDisk::new(1);
         let clock = ManualClock::new(1_700_000_000_000);
         // A journal could bring the records back.
-        let options = manual(&clock).disk(&disk).journal(false);
+        let options = crate::common::with_key(&clock).disk(&disk).journal(false);
         let store = options.clone().open("/store").unwrap();
         Site { disk, clock, options, store, events: None }
     }
 
     fn empty(config: TopicConfig) -> Site {
         let site = Site::without_topic();
-        site.store.create_topic("t", config).unwrap();
+        site.store.create_topic("t", crate::common::plain_by_default(config)).unwrap();
         site
     }
 
@@ -62,7 +62,8 @@ impl Site {
 
     fn with_events() -> (Site, Events) {
         let site = Site::without_topic();
-        let events = Events::open_with(&site.store, "t", page_cache()).unwrap();
+        let events =
+            Events::open_with(&site.store, "t", crate::common::plain_by_default(page_cache())).unwrap();
         (Site { events: Some(events.clone()), ..site }.filled(), events)
     }
 
@@ -307,7 +308,7 @@ fn a_recovery_of_another_topic_moves_no_consumer() {
     let site = Site::with_records();
     let mut consumer = site.member();
     assert_eq!(poll(&mut consumer), "abcde");
-    site.store.create_topic("u", page_cache()).unwrap();
+    site.store.create_topic("u", crate::common::plain_by_default(page_cache())).unwrap();
     site.store.producer().unwrap().send_all([Record::to("u").value("u")]).unwrap();
     let txn = site.store.producer().unwrap().begin().unwrap();
     txn.commit_offsets(&consumer).unwrap();
@@ -710,7 +711,7 @@ fn a_pool_that_has_read_up_to_the_first_dropped_record_keeps_the_wait_of_a_retry
 #[test]
 fn an_idle_transactional_pool_catches_up_with_each_new_record_once() {
     let site = Site::with_records();
-    let copies = site.store.create_topic("copies", TopicConfig::default()).unwrap();
+    let copies = site.store.create_topic("copies", TopicConfig::default().plain()).unwrap();
     let pool =
         site.store.group("g").run_transactional_with(site.member(), PoolConfig::default(), |record, txn| {
             txn.send(Record::to("copies").value(record.value().unwrap()))?;
@@ -805,7 +806,7 @@ fn a_stream_application_processes_each_new_record_once() {
 #[test]
 fn a_dropped_timer_does_not_fire_and_a_new_one_does() {
     let site = Site::empty(page_cache());
-    let timers = site.store.timers_with("later", page_cache()).unwrap();
+    let timers = site.store.timers_with("later", crate::common::plain_by_default(page_cache())).unwrap();
     let set = |letter| timers.send_after(letter, HOUR, record(letter)).unwrap();
     set("a");
     site.store.sync().unwrap();

@@ -12,7 +12,7 @@ use logstead::testing::{CrashPoint, FaultKind, FaultOp, SimDisk};
 use logstead::{Acks, Durability, ErrorKind, Record, Store, TopicConfig};
 
 use crate::common::{
-    self, Random, append_one, check, check_polled, crash_disk, different_states, in_parallel, manual,
+    self, Random, append_one, check, check_polled, crash_disk, different_states, in_parallel,
     producer_config, seed, soak, telling, topic_config, value,
 };
 
@@ -50,7 +50,7 @@ impl Run {
     }
 
     fn options(&self, disk: &SimDisk) -> logstead::StoreOptions {
-        manual(&self.clock).disk(disk)
+        crate::common::with_key(&self.clock).disk(disk)
     }
 
     fn note(&mut self, acked: usize) {
@@ -71,7 +71,7 @@ impl Run {
     }
 
     fn fill(&mut self, store: &Store) -> logstead::Result<()> {
-        let topic = match store.create_topic("t", self.config.clone()) {
+        let topic = match store.create_topic("t", crate::common::plain_by_default(self.config.clone())) {
             Err(error) if matches!(error.kind(), ErrorKind::TopicExists { .. }) => store.topic("t")?,
             other => other?,
         };
@@ -125,7 +125,7 @@ impl Run {
             Err(error) => {
                 assert!(matches!(error.kind(), ErrorKind::UnknownTopic { .. }), "{error}");
                 assert_eq!(kept, None, "the topic is gone");
-                store.create_topic("t", self.config.clone()).unwrap();
+                store.create_topic("t", crate::common::plain_by_default(self.config.clone())).unwrap();
                 0
             }
         };
@@ -411,7 +411,9 @@ fn a_kill_before_any_operation_takes_nothing_acknowledged_in_the_page_cache() {
 fn a_roll_behind_a_remembered_sync_leaves_whole_indexes() {
     let run = Run::new(seed(), Durability::Disk);
     let store = run.options(&run.disk).open(DIR).unwrap();
-    let topic = store.create_topic("t", topic_config(Durability::Disk).segment_bytes(500)).unwrap();
+    let topic = store
+        .create_topic("t", crate::common::plain_by_default(topic_config(Durability::Disk).segment_bytes(500)))
+        .unwrap();
     append_one(&store, "t", 0, &value(run.seed, 0, 300));
     run.clock.advance(std::time::Duration::from_secs(300));
     store.maintain().unwrap();
@@ -429,7 +431,9 @@ fn a_roll_behind_a_remembered_sync_leaves_whole_indexes() {
 /// with a failed write that was cut off. That cut is not synced.
 fn synced_with_bytes_to_cut(run: &mut Run, failed_write: bool) -> Store {
     let store = run.options(&run.disk).open(DIR).unwrap();
-    store.create_topic("t", run.config.clone().segment_bytes(2_000)).unwrap();
+    store
+        .create_topic("t", crate::common::plain_by_default(run.config.clone().segment_bytes(2_000)))
+        .unwrap();
     for i in 0..6 {
         run.sent.push(value(run.seed, i as u64, 50));
         append_one(&store, "t", i, &run.sent[i]);

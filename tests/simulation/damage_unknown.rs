@@ -11,16 +11,16 @@ use logstead::{
     TopicConfig, Transaction,
 };
 
-use crate::common::{self, manual, sample};
+use crate::common::{self, sample};
 
 const DIR: &str = "/s";
 
 fn open(disk: &SimDisk) -> Store {
-    manual(&ManualClock::new(1_000)).disk(disk).open(DIR).unwrap()
+    crate::common::with_key(&ManualClock::new(1_000)).disk(disk).open(DIR).unwrap()
 }
 
 fn open_as(disk: &SimDisk, read_only: bool) -> Store {
-    let reader = || manual(&ManualClock::new(1_000)).disk(disk).open_read_only(DIR).unwrap();
+    let reader = || crate::common::with_key(&ManualClock::new(1_000)).disk(disk).open_read_only(DIR).unwrap();
     if read_only { reader() } else { open(disk) }
 }
 
@@ -93,7 +93,7 @@ fn send(txn: &Transaction, key: &str, value: &str) {
 fn with_transactions() -> ([SimDisk; 2], Vec<(i64, String)>) {
     let disk = SimDisk::new(1);
     let store = open(&disk);
-    store.create_topic("t", TopicConfig::keep_all().segment_bytes(900)).unwrap();
+    store.create_topic("t", TopicConfig::keep_all().segment_bytes(900).plain()).unwrap();
     let producer = store.producer().unwrap();
     let long = producer.begin().unwrap();
     send(&long, "k", "aborted");
@@ -181,7 +181,7 @@ fn append(store: &Store, value: &str, acks: Acks) {
 
 /// Commits a transaction with one record, so that only its marker has the outcome.
 fn commit_and_forget_decision(store: &Store) {
-    store.create_topic("other", TopicConfig::keep_all()).unwrap();
+    store.create_topic("other", TopicConfig::keep_all().plain()).unwrap();
     let producer = store.producer().unwrap();
     // The later transactions replace the decision of the first one.
     for topic in ["t"].into_iter().chain(["other"; 10]) {
@@ -196,7 +196,7 @@ fn commit_and_forget_decision(store: &Store) {
 fn a_reader_beside_the_writer_gets_an_error_instead_of_waiting_for_a_damaged_marker() {
     let disk = SimDisk::new(1);
     let store = open(&disk);
-    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    store.create_topic("t", TopicConfig::keep_all().plain()).unwrap();
     append(&store, "earlier", Acks::All);
     commit_and_forget_decision(&store);
     append(&store, "later", Acks::All);
@@ -234,7 +234,7 @@ fn a_reader_beside_the_writer_gets_an_error_instead_of_waiting_for_a_damaged_mar
 fn a_damaged_marker_is_no_error_for_a_reader_that_waits_for_another_transaction() {
     let disk = SimDisk::new(1);
     let store = open(&disk);
-    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    store.create_topic("t", TopicConfig::keep_all().plain()).unwrap();
     let txn = store.producer().unwrap().begin().unwrap();
     send(&txn, "k", "first");
     commit_and_forget_decision(&store);
@@ -251,7 +251,7 @@ fn a_damaged_marker_is_no_error_for_a_reader_that_waits_for_another_transaction(
 fn a_reader_beside_the_writer_waits_for_a_transaction_that_goes_on_after_damage() {
     let disk = SimDisk::new(1);
     let store = open(&disk);
-    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    store.create_topic("t", TopicConfig::keep_all().plain()).unwrap();
     let txn = store.producer().unwrap().begin().unwrap();
     send(&txn, "k", "first");
     append(&store, "damaged", Acks::All);
@@ -273,7 +273,7 @@ fn damage_in_the_last_committed_batch_does_not_take_a_reader_past_the_committed_
     for (byte, has_unsynced) in [(LOW_BYTE_OF_OFFSET, false), (TIMESTAMP, true)] {
         let disk = SimDisk::new(1);
         let store = open(&disk);
-        store.create_topic("t", TopicConfig::keep_all().segment_bytes(250)).unwrap();
+        store.create_topic("t", TopicConfig::keep_all().segment_bytes(250).plain()).unwrap();
         append(&store, "first", Acks::All);
         append(&store, "damaged", Acks::All);
         if has_unsynced {
@@ -299,7 +299,7 @@ fn damage_in_the_last_committed_batch_does_not_take_a_reader_past_the_committed_
 fn a_search_by_key_returns_the_errors_of_records_that_it_could_not_index() {
     let disk = SimDisk::new(1);
     let store = open(&disk);
-    store.create_topic("t", TopicConfig::keep_all().index_keys(true)).unwrap();
+    store.create_topic("t", TopicConfig::keep_all().index_keys(true).plain()).unwrap();
     for (key, value) in [("a", "old"), ("b", "old"), ("a", "new"), ("b", "new"), ("c", "new")] {
         committed(&store).append([Record::to("t").key(key).value(value)], None, Acks::All).unwrap();
     }
@@ -333,7 +333,7 @@ fn a_search_by_key_returns_the_errors_of_records_that_it_could_not_index() {
 fn the_last_record_of_a_key_is_found_behind_an_open_transaction() {
     let disk = SimDisk::new(1);
     let store = open(&disk);
-    store.create_topic("t", TopicConfig::keep_all().index_keys(true)).unwrap();
+    store.create_topic("t", TopicConfig::keep_all().index_keys(true).plain()).unwrap();
     let producer = store.producer().unwrap();
     let begin = |value: &str| {
         let txn = producer.begin().unwrap();
@@ -365,13 +365,18 @@ fn a_lost_segment_is_noticed_between_compacted_ones_and_after_an_erasure() {
         let store = open(&disk);
         let config = TopicConfig::default().segment_bytes(600);
         if erases {
-            let events = Events::open_with(&store, "t", config).unwrap();
+            let events = Events::open_with(&store, "t", crate::common::plain_by_default(config)).unwrap();
             for n in 0..22 {
                 events.append(n.to_string(), 0, [Event::new("made", "")]).unwrap();
             }
             events.erase(["14"]).unwrap();
         } else {
-            store.create_topic("t", config.cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+            store
+                .create_topic(
+                    "t",
+                    crate::common::plain_by_default(config.cleanup_policy(CleanupPolicy::COMPACT)),
+                )
+                .unwrap();
             for key in (0..36).map(|n| if n % 4 == 3 { "same".to_owned() } else { n.to_string() }) {
                 committed(&store).append([Record::to("t").key(&key)], None, Acks::All).unwrap();
             }
@@ -414,7 +419,10 @@ fn a_compaction_does_not_hide_a_lost_segment() {
     let disk = SimDisk::new(1);
     let store = open(&disk);
     store
-        .create_topic("t", TopicConfig::default().segment_bytes(300).cleanup_policy(CleanupPolicy::COMPACT))
+        .create_topic(
+            "t",
+            TopicConfig::default().segment_bytes(300).cleanup_policy(CleanupPolicy::COMPACT).plain(),
+        )
         .unwrap();
     for key in (0..16).map(|n| n.to_string()) {
         committed(&store).append([Record::to("t").key(&key)], None, Acks::All).unwrap();
@@ -435,7 +443,7 @@ fn a_topic_stays_encrypted_and_append_only_without_either_file_of_the_catalog() 
     let [catalog, copy] = ["/s/logstead-topics", "/s/logstead-settings"].map(PathBuf::from);
     let disk = SimDisk::new(1);
     let store = open(&disk);
-    store.create_topic("ledger", TopicConfig::keep_all()).unwrap();
+    store.create_topic("ledger", TopicConfig::keep_all().plain()).unwrap();
     let mut older = vec![disk.read_file(&catalog).unwrap()];
     store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();
     committed(&store).append([Record::to("t").value("secret")], None, Acks::All).unwrap();
@@ -486,7 +494,7 @@ fn encryption_can_be_set_again_after_both_files_of_the_catalog_were_lost() {
 fn no_crash_makes_the_two_files_of_the_catalog_look_damaged() {
     let disk = SimDisk::new(1);
     let store = open(&disk);
-    store.create_topic("ledger", TopicConfig::default().append_only()).unwrap();
+    store.create_topic("ledger", TopicConfig::default().append_only().plain()).unwrap();
     disk.record_states(true);
     store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();
     store.update_topic("t", TopicConfig::keep_all().encrypted().append_only().partitions(2)).unwrap();

@@ -60,7 +60,7 @@ impl World {
     fn new(mut random: Random) -> Result<World> {
         let disk = SimDisk::new(1);
         let clock = ManualClock::new(1_800_000_000_000);
-        let subjects = SubjectKeys::open(&manual(&clock).disk(&disk).open("/vault")?)?;
+        let subjects = SubjectKeys::open(&crate::common::with_key(&clock).disk(&disk).open("/vault")?)?;
         let store = options(&clock, &disk, &subjects).open(DIR)?;
         let is_compacted = random.one_in(2);
         let is_encrypted = random.one_in(3);
@@ -76,7 +76,7 @@ impl World {
         } else if random.one_in(2) {
             config = config.compression(codecs[random.below(codecs.len() as u64) as usize]);
         }
-        store.create_topic("t", config)?;
+        store.create_topic("t", crate::common::plain_by_default(config))?;
         let mut world = World {
             random,
             disk,

@@ -46,7 +46,7 @@ struct Site {
 impl Site {
     fn new(kind: Kind) -> Site {
         let (disk, clock) = (SimDisk::new(1), ManualClock::new(NOW as _));
-        let store = manual(&clock).disk(&disk).open("/s").unwrap();
+        let store = crate::common::with_key(&clock).disk(&disk).open("/s").unwrap();
         let config = match kind {
             Kind::Plain | Kind::Events => TopicConfig::keep_all(),
             Kind::Compacted => TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT),
@@ -55,8 +55,8 @@ impl Site {
             Kind::AppendOnly => TopicConfig::default().append_only(),
         };
         match kind {
-            Kind::Events => drop(Events::open(&store, "t").unwrap()),
-            _ => drop(store.create_topic("t", config).unwrap()),
+            Kind::Events => drop(Events::open_with(&store, "t", TopicConfig::default().plain()).unwrap()),
+            _ => drop(store.create_topic("t", crate::common::plain_by_default(config)).unwrap()),
         }
         let site = Site { kind, disk, clock, store };
         (0..OLD_RECORDS).for_each(|_| site.write(10).unwrap());
@@ -65,7 +65,7 @@ impl Site {
     }
 
     fn options(&self) -> StoreOptions {
-        manual(&self.clock).disk(&self.disk)
+        crate::common::with_key(&self.clock).disk(&self.disk)
     }
 
     fn reopen(&mut self, options: StoreOptions) {
@@ -144,7 +144,7 @@ fn a_topic_with_other_settings_is_updated_unless_the_error_says_that_it_cannot_b
             assert_eq!(site.store.update_topic("t", config.clone()).is_ok(), is_advised, "{error}");
             let name = if is_advised { "t".to_owned() } else { format!("another-{number}") };
             assert!(is_advised || error.to_string().contains("create another topic"), "{error}");
-            site.store.open_topic(&name, config).unwrap();
+            site.store.open_topic(&name, crate::common::plain_by_default(config)).unwrap();
         }
     });
 }
@@ -159,9 +159,9 @@ fn a_missing_or_existing_topic_or_partition_is_reached_as_the_error_says() {
             "0..1; choose one of these",
         );
         told(store.topic("u"), "create it with Store::open_topic");
-        let deleted = store.create_topic("u", TopicConfig::default()).unwrap();
+        let deleted = store.create_topic("u", TopicConfig::default().plain()).unwrap();
         store.delete_topic("u").unwrap();
-        store.create_topic("u", TopicConfig::default()).unwrap();
+        store.create_topic("u", TopicConfig::default().plain()).unwrap();
         told(deleted.partition(0), "call Store::topic");
         store.topic("u").unwrap().partition(0).unwrap();
     });
@@ -239,7 +239,7 @@ fn a_full_store_is_told_to_delete_records_only_where_that_works() {
         let is_advised =
             told(full, "raise the limit").to_string().contains("\"t\" with Store::delete_records");
         let (disk, clock) = (site.disk.kill(), site.clock.clone());
-        let store = manual(&clock).disk(&disk).max_store_bytes(64 << 10).open("/s").unwrap();
+        let store = crate::common::with_key(&clock).disk(&disk).max_store_bytes(64 << 10).open("/s").unwrap();
         let copy = Site { kind: site.kind, disk, clock, store };
         let works = copy.store.delete_records("t", 0, -1).and_then(|_| copy.write(10_000)).is_ok();
         // The group of the buffer has not read its records.
@@ -487,14 +487,14 @@ fn an_archive_that_is_damaged_or_of_another_store_is_used_again_after_the_advice
         let place = || Directory::with_options("/archive", site.options());
         let config = || ArchiveConfig::default().interval(None).without_pauses();
         let other = site.options().open("/other").unwrap();
-        other.create_topic("u", TopicConfig::keep_all()).unwrap();
+        other.create_topic("u", TopicConfig::keep_all().plain()).unwrap();
         let replaced = other.archive_to(place(), config()).unwrap();
         replaced.wait().unwrap();
         told(site.store.archive_to(place(), config()), "ArchiveConfig::take_over");
         let archiver = site.store.archive_to(place(), config().take_over(true)).unwrap();
         let before = site.disk.files();
         archiver.wait().unwrap();
-        other.create_topic("v", TopicConfig::keep_all()).unwrap();
+        other.create_topic("v", TopicConfig::keep_all().plain()).unwrap();
         told(replaced.stop(), "stop one of the two");
 
         let is_new = |path: &PathBuf| path.starts_with("/archive") && !before.contains(path);

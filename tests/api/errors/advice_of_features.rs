@@ -332,6 +332,7 @@ fn an_index_that_needs_too_much_memory_is_completed_with_more_or_on_the_disk() {
 
 #[test]
 fn a_changed_encrypted_record_is_passed_or_restored() {
+    let options = |disk: &SimDisk| crate::common::with_key(&ManualClock::new(NOW as _)).disk(disk);
     let disk = SimDisk::new(1);
     disk.set_hard_links(false);
     let store = filled(options(&disk).open("/s"), TopicConfig::keep_all().encrypted());

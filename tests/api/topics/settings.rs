@@ -298,8 +298,9 @@ fn records_that_were_accepted_are_stored_although_a_size_limit_is_lowered() {
     for (lowered, config) in
         lowered.into_iter().zip([TopicConfig::keep_all(), TopicConfig::keep_all().encrypted()])
     {
-        let store = open(&SimDisk::in_memory(), &ManualClock::new(NOW as _));
-        let partition = store.create_topic("t", config).unwrap().partition(0).unwrap();
+        let store = crate::common::with_key(&ManualClock::new(NOW as _)).in_memory().open("/s").unwrap();
+        let partition =
+            store.create_topic("t", crate::common::plain_by_default(config)).unwrap().partition(0).unwrap();
         let producer =
             store.producer_with(ProducerConfig::default().linger(Duration::from_secs(60))).unwrap();
         let mut writer = partition.writer(ProducerConfig::default()).unwrap();

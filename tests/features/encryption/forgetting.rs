@@ -304,7 +304,7 @@ fn a_table_of_a_plain_topic_keeps_the_row_with_the_key_of_a_forgotten_subject() 
     let (store, _) = shop(&disk, &keys);
     let topics = ["customers", "products"];
     store.create_topic("customers", TopicConfig::keep_all().encrypted()).unwrap();
-    store.create_topic("products", TopicConfig::keep_all()).unwrap();
+    store.create_topic("products", TopicConfig::keep_all().plain()).unwrap();
     store.producer().unwrap().send_all(topics.map(|topic| Record::to(topic).key("7").value("v"))).unwrap();
     let rows = || {
         let app = Builder::new("app");
@@ -461,7 +461,7 @@ fn a_view_that_catches_up_stores_no_row_of_a_subject_that_is_forgotten_meanwhile
 fn an_erasure_removes_the_snapshots_whether_the_events_are_encrypted_or_not() {
     for config in [TopicConfig::default(), TopicConfig::default().encrypted()] {
         let store = vault(&SimDisk::new(1), "/data");
-        let events = Events::open_with(&store, "shop", config).unwrap();
+        let events = Events::open_with(&store, "shop", crate::common::plain_by_default(config)).unwrap();
         let snapshots = events.snapshots("state").unwrap();
         let streams = ["ada", "bob", "eve"];
         for stream in streams {

@@ -27,7 +27,7 @@ fn count(store: &Store) -> Result<usize> {
 fn filled(config: TopicConfig) -> Result<SimDisk> {
     let disk = SimDisk::new(1);
     let store = open(&disk, &[1])?;
-    let events = Events::open_with(&store, "e", config)?;
+    let events = Events::open_with(&store, "e", crate::common::plain_by_default(config))?;
     events.append("patient", Expected::Any, vec![Event::new(KIND, ""); COUNT])?;
     assert_eq!(count(&store)?, COUNT);
     store.close()?;

@@ -327,7 +327,7 @@ fn no_changelog_shows_a_key_that_was_made_from_a_value() -> Result<()> {
         let store = options(&disk).keyring(subject_keys(&disk)?).open("/data")?;
         if has_plain_progress {
             let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
-            store.create_topic("app-stream-progress", config)?;
+            store.create_topic("app-stream-progress", crate::common::plain_by_default(config))?;
         }
         assert_eq!(log_in(&store, "1", "ada")?, ["ada 1"]);
         assert_eq!(log_in(&store, "2", "bob")?, ["ada 1", "bob 2"]);

@@ -136,7 +136,7 @@ fn without_the_right_key_nothing_is_written_or_read() {
     let refused =
         store.update_topic("t", TopicConfig::default().unset("logstead.encrypted").unwrap()).unwrap_err();
     assert!(refused.to_string().contains("logstead.encrypted"), "{refused}");
-    store.create_topic("plain", TopicConfig::default()).unwrap();
+    store.create_topic("plain", TopicConfig::default().plain()).unwrap();
     assert!(store.update_topic("plain", TopicConfig::default().encrypted()).is_err());
     drop(topic);
     store.close().unwrap();

@@ -229,7 +229,7 @@ fn dead_letters_of_an_encrypted_topic_are_encrypted() {
         ("plain.dead", TopicConfig::default()),
         ("letters.dead", TopicConfig::default().encrypted()),
     ] {
-        store.create_topic(name, config).unwrap();
+        store.create_topic(name, crate::common::plain_by_default(config)).unwrap();
     }
     let start = |pattern: &'static str, dead: &str| {
         let group = store.group(&format!("{pattern}-{dead}")).from_beginning();

@@ -392,7 +392,7 @@ fn diaries(config: TopicConfig) -> (SubjectKeys, Store, Events) {
     let keys = SubjectKeys::open(&vault.unwrap()).unwrap();
     let options = Store::options().disk(&SimDisk::new(1)).maintenance(Maintenance::Manual);
     let store = options.keyring(keys.clone()).open("/data").unwrap();
-    let events = Events::open_with(&store, "diaries", config).unwrap();
+    let events = Events::open_with(&store, "diaries", crate::common::plain_by_default(config)).unwrap();
     events.append("ada", 0, [entry("first")]).unwrap();
     (keys, store, events)
 }

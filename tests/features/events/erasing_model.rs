@@ -83,7 +83,7 @@ impl Run {
         let store = Store::options().disk(&disk).keyring(Key::from_bytes([7; 32])).open("/data")?;
         let config =
             if ledger.is_encrypted { TopicConfig::default().encrypted() } else { TopicConfig::default() };
-        let events = Events::open_with(&store, "shop", config)?;
+        let events = Events::open_with(&store, "shop", crate::common::plain_by_default(config))?;
         let customers = events.aggregates().snapshots_with("customers", 3, Json)?;
         let ledger = Arc::new(Mutex::new(ledger));
         let mut run = Run { disk, store, events, customers, views: Vec::new(), version, ledger };

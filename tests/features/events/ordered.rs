@@ -39,7 +39,7 @@ fn open_at(disk: &SimDisk, dir: &str, config: TopicConfig) -> (Store, Events) {
 fn open_after(ms: u64, disk: &SimDisk, dir: &str, config: TopicConfig) -> (Store, Events) {
     let options = manual(&ManualClock::new(1_700_000_000_000 + ms)).keyring(Key::from_bytes([1; 32]));
     let store = options.disk(disk).open(dir).unwrap();
-    let events = Events::open_with(&store, "e", config).unwrap();
+    let events = Events::open_with(&store, "e", crate::common::plain_by_default(config)).unwrap();
     (store, events)
 }
 

@@ -42,7 +42,7 @@ fn open(disk: &SimDisk) -> Result<Store> {
 
 fn filled(disk: &SimDisk, config: TopicConfig, per_append: usize) -> Result<(Store, Events)> {
     let store = open(disk)?;
-    let events = Events::open_with(&store, "e", config)?;
+    let events = Events::open_with(&store, "e", crate::common::plain_by_default(config))?;
     fill(&events, per_append)?;
     Ok((store, events))
 }

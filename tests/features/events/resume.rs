@@ -18,8 +18,8 @@ fn clock() -> ManualClock {
 }
 
 fn open(disk: &SimDisk, clock: &ManualClock, config: TopicConfig) -> (Store, Events) {
-    let store = manual(clock).disk(disk).open("/s").unwrap();
-    let events = Events::open_with(&store, "e", config).unwrap();
+    let store = crate::common::with_key(clock).disk(disk).open("/s").unwrap();
+    let events = Events::open_with(&store, "e", crate::common::plain_by_default(config)).unwrap();
     (store, events)
 }
 
@@ -222,7 +222,7 @@ fn views_give_the_same_values_with_and_without_free_space() {
         disk.set_capacity(None);
         views[0].update().unwrap();
         store.close().unwrap();
-        let reader = manual(&clock).disk(&disk).open_read_only("/s").unwrap();
+        let reader = crate::common::with_key(&clock).disk(&disk).open_read_only("/s").unwrap();
         assert_eq!(joined(&Events::open_with(&reader, "e", config).unwrap(), "v").all().unwrap(), model);
     }
 }
@@ -233,7 +233,12 @@ fn views_and_snapshots_are_as_large_after_ten_times_the_history() {
     // Earlier versions created the topics of views like this.
     let earlier = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
     store
-        .create_topic("e.view.old", earlier.durability(Durability::PageCache).segment_bytes(64 << 20))
+        .create_topic(
+            "e.view.old",
+            crate::common::plain_by_default(
+                earlier.durability(Durability::PageCache).segment_bytes(64 << 20),
+            ),
+        )
         .unwrap();
     let views = [joined(&events, "old"), joined(&events, "new")];
     let aggregates = events.aggregates::<Joined>().snapshots("joined", 1).unwrap();

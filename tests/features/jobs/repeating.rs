@@ -212,7 +212,7 @@ fn the_timer_of_a_forgotten_subject_is_not_set_again() {
     let keys = logstead::encryption::SubjectKeys::open(&vault).unwrap();
     let options = crate::common::manual(&clock).disk(&logstead::testing::SimDisk::new(1));
     let store = options.keyring(keys.clone()).open(super::DIR).unwrap();
-    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    store.create_topic("t", TopicConfig::keep_all().plain()).unwrap();
     let timers = store.timers_with("d", TopicConfig::default().encrypted()).unwrap();
     timers.repeat("ada", HOUR, Record::to("t").value("1")).unwrap();
     timers.fire_due().unwrap();

@@ -473,7 +473,7 @@ fn the_dead_letters_are_encrypted_if_a_source_is() {
         .keyring(keyring)
         .open(DIR)
         .unwrap();
-    store.create_topic("plain", TopicConfig::keep_all()).unwrap();
+    store.create_topic("plain", TopicConfig::keep_all().plain()).unwrap();
     store.create_topic("secret", TopicConfig::keep_all().encrypted()).unwrap();
     for (group, topics) in [("a", &["plain"][..]), ("b", &["plain", "secret"])] {
         // The second start finds the topic.

@@ -283,11 +283,20 @@ fn a_record_that_could_not_be_sent_is_refused_when_its_timer_is_set() {
 
 #[test]
 fn the_record_for_an_encrypted_topic_never_waits_in_plain_text() {
-    let world = World::new();
+    let with_key = |disk: SimDisk| {
+        let clock = logstead::clock::ManualClock::new(1_800_000_000_000);
+        World { store: crate::common::with_key(&clock).disk(&disk).open(DIR).unwrap(), clock, disk }
+    };
+    let world = with_key(SimDisk::new(1));
     world.store.create_topic("secret", TopicConfig::keep_all().encrypted()).unwrap();
     let headers = [header("by", "1234567")];
     let record = Record::to("secret").value("1234567").headers(&headers);
-    let refused = world.store.timers("plain").unwrap().send_at("1", 0, record).unwrap_err();
+    let refused = world
+        .store
+        .timers_with("plain", TopicConfig::default().plain())
+        .unwrap()
+        .send_at("1", 0, record)
+        .unwrap_err();
     assert!(refused.to_string().contains("TopicConfig::encrypted"), "{refused}");
     let encrypted = || TopicConfig::default().encrypted();
     assert!(world.store.timers_with("plain", encrypted()).is_err());
@@ -298,7 +307,7 @@ fn the_record_for_an_encrypted_topic_never_waits_in_plain_text() {
             "{file:?}"
         );
     }
-    let next = world.killed();
+    let next = with_key(world.disk.kill());
     assert_eq!(next.store.timers("d").unwrap().fire_due().unwrap(), 1);
     assert_eq!(next.numbers("secret"), [1_234_567]);
 }

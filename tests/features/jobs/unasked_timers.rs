@@ -114,7 +114,7 @@ fn encrypted_timers_wait_for_a_start_with_their_key() {
     };
     let with_key = || options().keyring(logstead::encryption::Key::from_bytes([7; 32])).open(DIR).unwrap();
     let store = with_key();
-    store.open_topic("t", TopicConfig::keep_all()).unwrap();
+    store.open_topic("t", TopicConfig::keep_all().plain()).unwrap();
     set(&store.timers_with("a", TopicConfig::default().encrypted()).unwrap(), 1, 0);
     store.close().unwrap();
     for has_key in [false, true] {

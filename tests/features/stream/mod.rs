@@ -45,7 +45,7 @@ fn store(topics: &[(&str, u32)]) -> Store {
 
 fn with_topics(store: Store, topics: &[(&str, u32)]) -> Store {
     for (topic, partitions) in topics {
-        store.create_topic(topic, TopicConfig::keep_all().partitions(*partitions)).unwrap();
+        store.create_topic(topic, TopicConfig::keep_all().partitions(*partitions).plain()).unwrap();
     }
     store
 }

@@ -40,7 +40,12 @@ fn rankings_and_totals_are_those_of_a_plain_loop_after_restarts_and_with_another
         let options = Store::options().disk(&SimDisk::new(1)).keyring(Key::from_bytes([7; 32]));
         let store = options.open(DIR).unwrap();
         let config = TopicConfig::keep_all().partitions(3);
-        store.create_topic("in", if case % 2 == 0 { config } else { config.encrypted() }).unwrap();
+        store
+            .create_topic(
+                "in",
+                crate::common::plain_by_default(if case % 2 == 0 { config } else { config.encrypted() }),
+            )
+            .unwrap();
         let (mut sums, mut by_window) = (BTreeMap::<i64, BTreeMap<String, i64>>::new(), BTreeMap::new());
         let mut time = 0;
         for count in [3, 3, 1, 1, 9] {

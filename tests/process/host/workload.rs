@@ -49,10 +49,10 @@ pub(super) fn count(store: &Store, topic: &str) -> Result<usize> {
 pub(super) fn run(backlog: Backlog, started: fn(), done: fn()) -> Result<()> {
     let home = std::env::current_dir().unwrap();
     let store = Store::options().inbox(true).keyring(Key::from_bytes([7; 32])).open("data")?;
-    let orders = store.open_topic("orders", TopicConfig::default().partitions(4).index_keys(true))?;
+    let orders = store.open_topic("orders", TopicConfig::default().partitions(4).index_keys(true).plain())?;
     store.open_topic("invoices", TopicConfig::default().encrypted())?;
-    store.open_topic("pictures", TopicConfig::default().durability(Durability::PageCache))?;
-    store.open_topic("reminders", TopicConfig::default())?;
+    store.open_topic("pictures", TopicConfig::default().durability(Durability::PageCache).plain())?;
+    store.open_topic("reminders", TopicConfig::default().plain())?;
     let billing = store.group("billing");
     let config = PoolConfig::default().threads(2);
     let pool = billing.run_transactional_with(billing.consume(["orders"])?, config, |order, txn| {
@@ -62,7 +62,10 @@ pub(super) fn run(backlog: Backlog, started: fn(), done: fn()) -> Result<()> {
     let app = Builder::new("counts");
     app.stream::<String, String>("orders").group_by(|key, _| key.len() as u64).count().named("all");
     let app = app.start(&store)?;
-    let (events, timers) = (Events::open(&store, "shop")?, store.timers("due")?);
+    let (events, timers) = (
+        Events::open_with(&store, "shop", TopicConfig::default().plain())?,
+        store.timers_with("due", TopicConfig::default().plain())?,
+    );
     let config = ViewConfig::<String, u64>::new(Json).storage(StateStorage::database(1 << 20));
     let view =
         events.view_with("carts", Query::all(), config, |event, rows| Ok(rows.put(event.stream(), &1)?))?;

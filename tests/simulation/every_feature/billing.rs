@@ -64,7 +64,7 @@ struct Books {
 
 impl Books {
     fn open(store: &Store, name: &str, config: TopicConfig, storage: StateStorage) -> Result<Books> {
-        let events = Events::open_with(store, name, config)?;
+        let events = Events::open_with(store, name, crate::common::plain_by_default(config))?;
         let accounts = events.aggregates().snapshots_with("accounts", 2, Json)?;
         let total = sums(&events, "total", ViewConfig::new(Json).version(1), |_| "all".to_owned())?;
         let by_stream = sums(&events, "by-stream", ViewConfig::new(Json).storage(storage), str::to_owned)?;
@@ -206,7 +206,7 @@ pub(super) fn work(disk: &SimDisk) -> Result<Billing> {
     billing.count_logins()?.stop()?;
 
     // The topic has the default retention of the version that creates it.
-    store.open_topic("audit", TopicConfig::default())?;
+    store.open_topic("audit", TopicConfig::default().plain())?;
     store.producer()?.send_all(CUSTOMERS.map(|customer| Record::to("audit").value(customer)))?;
     store.group("auditors").commit_offsets([("audit", 0, 1)])?;
     Ok(billing)

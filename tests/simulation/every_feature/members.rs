@@ -53,7 +53,7 @@ struct Club {
 
 impl Club {
     fn open(store: &Store, name: &'static str, config: TopicConfig) -> Result<Club> {
-        let events = Events::open_with(store, name, config)?;
+        let events = Events::open_with(store, name, crate::common::plain_by_default(config))?;
         let members = events.aggregates::<Member>();
         let end = |member: &Member| Some((member.trial_until_ms?, MemberEvent::TrialEnded));
         let trials = members.deadlines(&format!("{name}-trials"), Query::all(), end)?;
@@ -103,7 +103,7 @@ pub(super) fn work(disk: &SimDisk) -> Result<Store> {
         club.end_due_trials()?;
     }
 
-    store.open_topic("mails", TopicConfig::keep_all())?;
+    store.open_topic("mails", TopicConfig::keep_all().plain())?;
     reject(&store, &["one", "two"], 0)?;
     assert_eq!(store.dead_letters("post.dead")?.send_back()?.sent, 2);
     reject(&store, &["three"], 2)?;

@@ -200,12 +200,15 @@ pub(super) fn work(home: &Home, run: i64) -> Result<()> {
 pub(super) fn work_in_steps(home: &Home, run: i64, pause: &mut dyn FnMut()) -> Result<()> {
     let store = &home.store;
     let small = || TopicConfig::keep_all().segment_bytes(1_000).index_interval_bytes(200);
-    store.open_topic("payments", small().index_keys(true))?;
-    store.open_topic("prices", small().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true))?;
+    store.open_topic("payments", crate::common::plain_by_default(small().index_keys(true)))?;
+    store.open_topic(
+        "prices",
+        crate::common::plain_by_default(small().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true)),
+    )?;
     store.open_topic("notes", TopicConfig::keep_all().encrypted().index_keys(true))?;
-    store.open_topic("clicks", small().durability(Durability::PageCache))?;
-    store.open_topic("visits", TopicConfig::keep_all().partitions(2))?;
-    store.open_topic("popular", TopicConfig::keep_all())?;
+    store.open_topic("clicks", crate::common::plain_by_default(small().durability(Durability::PageCache)))?;
+    store.open_topic("visits", TopicConfig::keep_all().partitions(2).plain())?;
+    store.open_topic("popular", TopicConfig::keep_all().plain())?;
 
     transactions(store, run, pause)?;
     records(store, run)?;
@@ -271,7 +274,7 @@ fn events(store: &Store, name: &str, run: i64) -> Result<()> {
         "shop" => (TopicConfig::default().segment_bytes(700), "hello"),
         _ => (TopicConfig::default().encrypted(), SECRET),
     };
-    let events = Events::open_with(store, name, config)?;
+    let events = Events::open_with(store, name, crate::common::plain_by_default(config))?;
     let (said, counts) = (said(&events)?, counts(&events)?);
     for n in 0..8 {
         let customer = CUSTOMERS[n % 4];

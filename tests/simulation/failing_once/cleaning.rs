@@ -95,7 +95,7 @@ fn deleting_a_topic_and_creating_it_again() {
         if site.store().topic("t").is_ok_and(|topic| topic.partitions() == 1) {
             site.store().delete_topic("t")?;
         }
-        site.store().open_topic("t", small().partitions(2)).map(drop)
+        site.store().open_topic("t", crate::common::plain_by_default(small().partitions(2))).map(drop)
     });
 }
 

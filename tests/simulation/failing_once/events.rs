@@ -30,7 +30,7 @@ impl Aggregate for Answers {
 }
 
 fn events(site: &Site) -> Result<Events> {
-    Events::open(site.store(), "e")
+    Events::open_with(site.store(), "e", TopicConfig::default().plain())
 }
 
 /// Returns a closed store with an event in each of three streams.

@@ -52,7 +52,7 @@ fn killed_when(site: &Site, work: impl FnOnce(), is_wanted: impl Fn(&SimDisk) ->
 fn creating_a_store_and_a_topic() {
     Sweep::on(SimDisk::new(1)).with_optional(2).run_closed(|site| {
         site.open()?;
-        site.store().open_topic("t", small())?.partition(0).map(drop)
+        site.store().open_topic("t", crate::common::plain_by_default(small()))?.partition(0).map(drop)
     });
 }
 

@@ -28,10 +28,15 @@ type Row = (&'static str, fn(&Handles) -> Result<()>);
 
 fn handles(site: &Site) -> Handles {
     let store = site.store().clone();
-    store.create_topic("table", small().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+    store
+        .create_topic(
+            "table",
+            crate::common::plain_by_default(small().cleanup_policy(CleanupPolicy::COMPACT)),
+        )
+        .unwrap();
     let group = store.group("g");
     group.commit_offsets([("t", 0, 1)]).unwrap();
-    let events = Events::open(&store, "e").unwrap();
+    let events = Events::open_with(&store, "e", TopicConfig::default().plain()).unwrap();
     events.append("a", 0, [Event::new("noted", "")]).unwrap();
     // An open partition needs no further writes, so the counts of the disk show only what a row changes.
     facts(&store).unwrap();
@@ -82,7 +87,7 @@ const WRITES_TO_STORE: &[Row] = &[
     ("reencrypt_all", |it| it.store.reencrypt_all()),
     ("abort_transaction", |it| it.store.abort_transaction("none").map(drop)),
     ("checkpoint", |it| it.store.checkpoint("/copy").map(drop)),
-    ("create_topic", |it| it.store.create_topic("new", small()).map(drop)),
+    ("create_topic", |it| it.store.create_topic("new", crate::common::plain_by_default(small())).map(drop)),
     ("delete_topic", |it| it.store.delete_topic("t")),
     ("Store::sync", |it| it.store.sync()),
     ("Events::append", |it| it.events.append("a", 1, [Event::new("noted", "")]).map(drop)),
@@ -112,7 +117,7 @@ fn a_deleted_topic_refuses_each_write() {
     let reset = handles.group.plan_reset("t", ResetTo::Earliest).unwrap();
     handles.store.delete_topic("t").unwrap();
     assert_eq!(exceptions(&site.disk, &handles, "TopicDeleted", WRITES_TO_TOPIC), [""; 0]);
-    handles.store.create_topic("t", small()).unwrap();
+    handles.store.create_topic("t", crate::common::plain_by_default(small())).unwrap();
     reset.apply().unwrap_err();
     assert_eq!(handles.group.committed().unwrap(), []);
 }

@@ -10,8 +10,6 @@ use logstead::{
     TopicConfig, Transaction,
 };
 
-use crate::common::manual;
-
 pub(super) const DIR: &str = "/s";
 pub(super) const NOW_MS: i64 = 1_700_000_000_000;
 
@@ -50,14 +48,17 @@ impl Site {
     pub(super) fn with(config: TopicConfig, steps: &[&str]) -> Site {
         let mut site = Site::on(SimDisk::new(1));
         site.open().unwrap();
-        site.store().create_topic("t", config).unwrap();
+        site.store().create_topic("t", crate::common::plain_by_default(config)).unwrap();
         site.write(steps);
         site
     }
 
     /// One thread syncs, so that the operations come in the same order in each run.
     pub(super) fn options(&self) -> StoreOptions {
-        let options = manual(&self.clock).disk(&self.disk).flush_threads(1).restart_interval_bytes(512);
+        let options = crate::common::with_key(&self.clock)
+            .disk(&self.disk)
+            .flush_threads(1)
+            .restart_interval_bytes(512);
         if self.has_journal { options.eager_journal(16 * 1024, true) } else { options.journal(false) }
     }
 

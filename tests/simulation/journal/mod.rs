@@ -68,7 +68,7 @@ impl Site {
     fn new(options: StoreOptions) -> Site {
         let (clock, disk) = (ManualClock::new(1_700_000_000_000), crash_disk(seed()));
         let store = options.clock(clock.clone()).disk(&disk).open(DIR).unwrap();
-        store.create_topic("t", TopicConfig::keep_all().partitions(PARTITIONS as u32)).unwrap();
+        store.create_topic("t", TopicConfig::keep_all().partitions(PARTITIONS as u32).plain()).unwrap();
         Site { clock, disk, producer: store.producer().unwrap(), store, written: 0 }
     }
 

@@ -37,8 +37,8 @@ impl Site {
     fn with(set: impl Fn(StoreOptions) -> StoreOptions) -> Site {
         let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_800_000_000_000));
         let store = set(manual(&clock)).disk(&disk).open("/s").unwrap();
-        store.create_topic("q", TopicConfig::queue_for("g", LIMIT)).unwrap();
-        store.create_topic("t", TopicConfig::keep_all()).unwrap();
+        store.create_topic("q", TopicConfig::queue_for("g", LIMIT).plain()).unwrap();
+        store.create_topic("t", TopicConfig::keep_all().plain()).unwrap();
         Site { disk, clock, store }
     }
 

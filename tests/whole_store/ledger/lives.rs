@@ -65,7 +65,10 @@ impl World {
         let output = &self.ledger.topics[OUTPUT];
         if output.exists.is_none() {
             let config = TopicConfig::keep_all().partitions(output.partitions).segment_bytes(2_000);
-            self.call("open_topic", store.open_topic(OUTPUT_NAME, numbered(config, OUTPUT)))?;
+            self.call(
+                "open_topic",
+                store.open_topic(OUTPUT_NAME, crate::common::plain_by_default(numbered(config, OUTPUT))),
+            )?;
             self.ledger.topics[OUTPUT].exists = Some(true);
             if let Space::StoreLimit { free_bytes } = self.space {
                 self.tries("ballast", add_ballast(&store, free_bytes))?;

@@ -119,7 +119,8 @@ impl World {
             last_number: 0,
         };
         if world.has(Switch::SubjectKeys) {
-            let vault = manual(&world.clock).disk(&SimDisk::in_memory()).open("/vault").unwrap();
+            let vault =
+                crate::common::with_key(&world.clock).disk(&SimDisk::in_memory()).open("/vault").unwrap();
             world.subjects = Some(SubjectKeys::open(&vault).unwrap());
         }
         world.configure_disk();

@@ -96,7 +96,7 @@ fn handles_of(world: &mut World, side: Side, dice: &mut Dice) -> Outcome<usize> 
     } else if side == Side::Writer {
         let config = TopicConfig::default().segment_bytes(dice.pick(&[500, 1 << 30]));
         let config = if dice.one_in(4) { config.encrypted() } else { config };
-        let events = Events::open_with(&store, NAME, config)?;
+        let events = Events::open_with(&store, NAME, crate::common::plain_by_default(config))?;
         world.live.event_store = Some(EventStore::default());
         events
     } else {

@@ -25,11 +25,11 @@ const TARGET: &str = "alarms";
 fn timers(world: &mut World) -> Outcome<Timers> {
     if world.handles.timers.is_none() {
         let store = world.writer()?;
-        store.open_topic(TARGET, TopicConfig::keep_all())?;
+        store.open_topic(TARGET, TopicConfig::keep_all().plain())?;
         world.handles.timers = Some(if world.settings.seed.is_multiple_of(2) {
-            store.timers(NAME)?
+            store.timers_with(NAME, TopicConfig::default().plain())?
         } else {
-            store.timers_with(NAME, TopicConfig::default().segment_bytes(500))?
+            store.timers_with(NAME, TopicConfig::default().segment_bytes(500).plain())?
         });
     }
     adopt_fired(world)?;

@@ -52,9 +52,9 @@ fn create_topic(world: &mut World, dice: &mut Dice) -> Outcome {
     let exists = world.live.topics.contains_key(name);
     let store = world.writer()?;
     let created = if exists || dice.one_in(2) {
-        store.create_topic(name, config.clone())
+        store.create_topic(name, crate::common::plain_by_default(config.clone()))
     } else {
-        store.open_topic(name, config.clone())
+        store.open_topic(name, crate::common::plain_by_default(config.clone()))
     };
     refused_if(exists, created, &["TopicExists"])?;
     world.live.create(name, config);

@@ -106,11 +106,11 @@ fn service(store: &Store, dir: &Path) -> impl FnMut(u64) {
         .segment_bytes(64 << 10)
         .retention(Duration::from_secs(20))
         .delete_retention(Duration::from_secs(20));
-    store.create_topic("in", small.clone().partitions(8).index_keys(true)).unwrap();
+    store.create_topic("in", small.clone().partitions(8).index_keys(true).plain()).unwrap();
     store.create_topic("secret", small.clone().encrypted()).unwrap();
-    store.create_topic("latest", small.clone().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
-    store.create_topic("sums", small.clone()).unwrap();
-    let (group, timers) = (store.group("copy").from_beginning(), store.timers_with("due", small).unwrap());
+    store.create_topic("latest", small.clone().cleanup_policy(CleanupPolicy::COMPACT).plain()).unwrap();
+    store.create_topic("sums", small.clone().plain()).unwrap();
+    let (group, timers) = (store.group("copy").from_beginning(), store.timers_with("due", small.plain()).unwrap());
     let mut consumer = group.consumer().unwrap();
     consumer.subscribe(["in"]).unwrap();
     let pool =
@@ -118,7 +118,7 @@ fn service(store: &Store, dir: &Path) -> impl FnMut(u64) {
             txn.send(Record::to("latest").key(record.key().unwrap()).value(record.value().unwrap()))?;
             Ok(())
         });
-    let events = Events::open(store, "shop").unwrap();
+    let events = Events::open_with(store, "shop", TopicConfig::default().plain()).unwrap();
     let config = ViewConfig::<String, u64>::new(Json).storage(StateStorage::database(1 << 20));
     let view = events.view_with("last", Query::all(), config, |event, rows| {
         Ok(rows.put(event.stream(), &event.version())?)

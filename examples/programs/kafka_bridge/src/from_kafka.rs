@@ -133,7 +133,7 @@ fn run(bridge: &Bridge, status: &Status) -> Result<Copied> {
 
 fn open_routes<'c>(cluster: &'c Cluster<'c>) -> Result<Vec<Route<'c>>> {
     let bridge = cluster.bridge;
-    let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
+    let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true).plain();
     open_topic(&bridge.store, &bridge.positions_topic(), 1, config)?;
     let open = |name: &'c String| {
         let partitions = cluster.count_partitions(name)?;

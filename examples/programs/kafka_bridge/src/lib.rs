@@ -70,7 +70,7 @@ impl Bridge {
             settings: Vec::new(),
             to_kafka: Vec::new(),
             from_kafka: Vec::new(),
-            new_topics: TopicConfig::keep_all().max_message_bytes(kafka::LARGEST_RECORD),
+            new_topics: TopicConfig::keep_all().max_message_bytes(kafka::LARGEST_RECORD).plain(),
             continue_at: BTreeMap::new(),
             notify: Arc::new(|notice| eprintln!("{notice}")),
         }

@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use logstead::clock::ManualClock;
 use logstead::codec::CodecError;
-use logstead::encryption::Key;
 use logstead::events::{Aggregate, Event, Events, Expected, ProcessManager, Query, RecordedEvent};
 use logstead::pool::{HandlerError, WorkerPool};
 use logstead::testing::SimDisk;
@@ -83,13 +82,13 @@ impl Shop {
     }
 
     fn on(disk: SimDisk, dir: &str) -> Shop {
-        Shop::with(disk, dir, options().keyring(Key::from_bytes([7; 32])), TopicConfig::default())
+        Shop::with(disk, dir, options(), TopicConfig::default())
     }
 
     fn with(disk: SimDisk, dir: &str, options: StoreOptions, config: TopicConfig) -> Shop {
         let clock = ManualClock::new(START_MS);
         let store = options.disk(&disk).clock(clock.clone()).open(dir).unwrap();
-        let events = Events::open_with(&store, "shop", config).unwrap();
+        let events = Events::open_with(&store, "shop", crate::common::plain_by_default(config)).unwrap();
         Shop { disk, clock, store, events }
     }
 

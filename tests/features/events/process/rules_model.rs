@@ -44,7 +44,7 @@ impl Run {
         let clock = ManualClock::new(now_ms);
         let store =
             options().disk(&disk).clock(clock.clone()).keyring(Key::from_bytes([7; 32])).open(&dir)?;
-        let events = Events::open_with(&store, "shop", config)?;
+        let events = Events::open_with(&store, "shop", crate::common::plain_by_default(config))?;
         events.erase(erasing.as_deref())?;
         Ok(Run { disk, dir, clock, store, alarms: events.aggregates(), events, erasing: Mutex::default() })
     }

@@ -43,7 +43,7 @@ fn offsets_that_an_open_could_not_read_are_compared_before_the_next_commit() -> 
         let group = site.store().group("g");
         group.commit_offsets([("t", 0, 2)])?;
         // Each log that is opened starts a comparison.
-        site.store().create_topic("other", TopicConfig::keep_all())?.partition(0)?;
+        site.store().create_topic("other", TopicConfig::keep_all().plain())?.partition(0)?;
         assert_eq!(group.lag_of(["t"])?.partitions[0].committed, Some(2), "{outage:?}");
         Ok(())
     })
@@ -213,7 +213,7 @@ fn a_member_that_is_kept_over_a_recovery_commits_its_old_offset_for_new_records(
         let store = site.store();
         // A log that is opened after the recovery would repeat the move.
         let producer = store.producer()?;
-        store.create_topic("out", TopicConfig::keep_all())?;
+        store.create_topic("out", TopicConfig::keep_all().plain())?;
         let transaction = producer.begin()?;
         transaction.send(Record::to("out").value("earlier"))?;
         transaction.commit()?;
@@ -244,7 +244,7 @@ fn a_member_that_is_kept_over_a_recovery_commits_its_old_offset_for_new_records(
 #[test]
 fn a_delivery_hook_commits_in_another_partition_while_an_offset_is_not_moved_back_yet() -> Result<()> {
     let site = Site::with(page_cache(), &["lost", "lost"]);
-    site.store().create_topic("other", TopicConfig::keep_all())?;
+    site.store().create_topic("other", TopicConfig::keep_all().plain())?;
     site.store().group("g").commit_offsets([("t", 0, 2)])?;
     let mut site = Site::on(after_power_cut(&site.killed()));
     site.disk.set_capacity(Some(site.disk.used_bytes()));
@@ -266,7 +266,7 @@ fn a_delivery_hook_commits_in_another_partition_while_an_offset_is_not_moved_bac
 #[test]
 fn a_delivery_hook_that_opens_a_partition_keeps_the_offset_that_it_commits_there() -> Result<()> {
     let site = Site::with(page_cache(), &["a"]);
-    site.store().create_topic("other", page_cache())?;
+    site.store().create_topic("other", crate::common::plain_by_default(page_cache()))?;
     site.store().group("g").commit_offsets([("t", 0, 1)])?;
     let mut site = Site::on(site.closed());
     site.open()?;

@@ -155,7 +155,7 @@ fn a_corrupt_committed_batch_is_not_taken_for_a_torn_one() {
         if durability == Durability::PageCache {
             // Only the recovery point proves this batch.
             site.open().unwrap();
-            site.store().create_topic("other", small()).unwrap();
+            site.store().create_topic("other", crate::common::plain_by_default(small())).unwrap();
         }
         let disk = site.killed();
         disk.rot(LOG, IN_THE_BATCH, 1).unwrap();
@@ -212,7 +212,7 @@ fn a_database_is_discarded_only_if_it_cannot_be_read() {
         Ok(())
     };
     let site = Site::with(small(), &[]);
-    let events = Events::open(site.store(), "bank").unwrap();
+    let events = Events::open_with(site.store(), "bank", TopicConfig::default().plain()).unwrap();
     events.append("ada", Expected::Any, [Event::new("opened", "")]).unwrap();
     update_view(&site).unwrap();
     let disk = site.closed();
@@ -269,7 +269,9 @@ fn the_retries_to_publish_an_end_read_no_transactions() {
     let transaction = producer.begin().unwrap();
     transaction.send(record("b")).unwrap();
     transaction.commit().unwrap();
-    site.store().create_topic("u", TopicConfig::keep_all().durability(Durability::PageCache)).unwrap();
+    site.store()
+        .create_topic("u", TopicConfig::keep_all().durability(Durability::PageCache).plain())
+        .unwrap();
     site.store().topic("u").unwrap().partition(0).unwrap().try_log_start_offset().unwrap();
     // A directory in its place keeps the file from being opened.
     site.disk.write_file(format!("{DIR}/u-0/logstead-committed/other"), "").unwrap();

@@ -60,8 +60,10 @@ fn write_store() -> Result<[SimDisk; 3]> {
     importer(store)?.send_all([record("imported")])?;
     site.write(&["a", "b", "abort c", "commit d", "e"]);
     store.delete_records("t", 0, 3)?;
-    let table =
-        store.create_topic("table", small().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true))?;
+    let table = store.create_topic(
+        "table",
+        crate::common::plain_by_default(small().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true)),
+    )?;
     let put = |key: &str, version: usize| {
         let value = format!("{version:.<100}");
         table.partition(0)?.append([Record::to("table").key(key).value(&value)], None, Acks::All)
@@ -73,7 +75,7 @@ fn write_store() -> Result<[SimDisk; 3]> {
     put("y", 3)?;
     store.create_topic("secret", TopicConfig::keep_all().encrypted())?;
     store.update_topic("secret", TopicConfig::default().partitions(2))?;
-    store.create_topic("gone", small())?;
+    store.create_topic("gone", crate::common::plain_by_default(small()))?;
     store.delete_topic("gone")?;
     store.group("readers").commit_offsets([("t", 0, 3)])?;
     store.checkpoint(COPY)?;

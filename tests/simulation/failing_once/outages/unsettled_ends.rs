@@ -18,7 +18,7 @@ const GROUPS: [&str; 2] = ["b", "a"];
 /// Returns a store after a power cut, in which `t` has kept one record of three. Both groups have committed all three.
 fn with_lost_tail() -> Result<SimDisk> {
     let site = Site::with(TopicConfig::keep_all().durability(Durability::PageCache), &["kept"]);
-    site.store().create_topic(OFFSETS, TopicConfig::default().partitions(2))?;
+    site.store().create_topic(OFFSETS, TopicConfig::default().partitions(2).plain())?;
     site.store().sync()?;
     site.write(&["lost", "lost"]);
     for group in GROUPS {

@@ -43,13 +43,15 @@ pub(crate) struct KeptEvents {
 fn events(world: &mut World) -> Outcome<Events> {
     if world.handles.events.store.is_none() {
         let store = world.store();
-        world.call("open_topic", store.open_topic(COPIES, TopicConfig::keep_all()))?;
+        world.call("open_topic", store.open_topic(COPIES, TopicConfig::keep_all().plain()))?;
         let mut config =
             TopicConfig::default().segment_bytes(1_500).durability(world.settings.event_durability);
         if world.has(Switch::EncryptedFeatures) {
             config = config.encrypted();
         }
-        world.handles.events.store = Some(world.call("events", Events::open_with(&store, NAME, config))?);
+        world.handles.events.store = Some(
+            world.call("events", Events::open_with(&store, NAME, crate::common::plain_by_default(config)))?,
+        );
     }
     Ok(world.handles.events.store.clone().unwrap())
 }

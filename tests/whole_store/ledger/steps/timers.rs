@@ -26,7 +26,10 @@ pub(super) fn timers(world: &mut World) -> Outcome<Timers> {
         if world.has(Switch::EncryptedFeatures) && world.subjects.is_none() {
             config = config.encrypted();
         }
-        world.handles.timers = Some(world.call("timers", world.store().timers_with("schedule", config))?);
+        world.handles.timers = Some(world.call(
+            "timers",
+            world.store().timers_with("schedule", crate::common::plain_by_default(config)),
+        )?);
     }
     Ok(world.handles.timers.clone().unwrap())
 }

@@ -80,7 +80,10 @@ fn create_topic(world: &mut World, dice: &mut Dice) -> Outcome {
     add!(world, "{name}#{number}, {policy:?}, {durability:?}, {partitions} partitions,");
     add!(world, "encrypted {is_encrypted}, segments {segment_bytes:?}");
     world.ledger.topics.push(Topic { durability, is_encrypted, ..Topic::new(name, policy, partitions) });
-    if world.tries("create", world.store().create_topic(name, numbered(config, number)))? {
+    if world.tries(
+        "create",
+        world.store().create_topic(name, crate::common::plain_by_default(numbered(config, number))),
+    )? {
         for (other, topic) in
             world.ledger.topics.iter_mut().enumerate().filter(|(_, topic)| topic.name == name)
         {
