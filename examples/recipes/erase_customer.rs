@@ -1,5 +1,5 @@
 //! Erasing a customer from an event store and from its projections. The guide on encryption and erasure has the further
-//! steps for backups and other topics.
+//! steps for backups and for the copies that a program has made.
 
 use logstead::codec::Json;
 use logstead::events::{Event, EventType, Events, Query, TypedView, ViewConfig};

@@ -5,13 +5,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use logstead::archive::{Archive, Restore};
-use logstead::codec::Plain;
+use logstead::codec::{Json, Plain};
 use logstead::encryption::Keyring;
-use logstead::events::{Append, Event, Expected, Query};
+use logstead::events::{Append, Event, Expected, Query, TypedView, ViewConfig};
 use logstead::pool::HandlerError;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::typed::TypedTopic;
-use logstead::{Error, ErrorKind, Record, Result, Store, stream};
+use logstead::{Error, ErrorKind, Producer, Record, RecordRef, Result, Store, stream};
 
 use super::shop::{CUSTOMERS, Change, MARK, PATIENCE, Setup, Shop, crash_during, files_with, readable};
 use crate::common::{Random, cases, seed, start_pool, telling};
@@ -103,6 +103,31 @@ impl Model {
         all
     }
 
+    /// Returns a producer that holds a letter of this customer.
+    fn unflushed_producer(&self, customer: usize) -> Producer {
+        let (key, value) = (customer.to_string(), format!("{:?}", self.mark(customer)));
+        let producer = self.shop.store.producer().unwrap();
+        producer.send(Record::to("outbox").key(&key).value(&value)).unwrap();
+        producer
+    }
+
+    /// Opens the view in a read-only store, and loads its rows.
+    fn view_of_other_process(&self) -> TypedView<String, String> {
+        self.shop.view.update().unwrap();
+        let events = Events::open(&self.shop.options().open_read_only("/data").unwrap(), "shop").unwrap();
+        let view = events.view_with("addresses", Query::all(), ViewConfig::new(Json), |_, _| Ok(())).unwrap();
+        view.rows().take(100).unwrap();
+        view
+    }
+
+    /// Reads such a view at once, and returns what it has a second later.
+    fn rows_a_second_later(&self, view: &TypedView<String, String>) -> String {
+        self.shop.view.update().unwrap();
+        let _ = view.rows().take(100);
+        self.shop.setup.pass_time(&self.shop.disk, Duration::from_secs(1));
+        format!("{:?}", view.rows().take(100).unwrap())
+    }
+
     /// Returns the checkpoint, and a store that is restored from the archive, if they exist.
     fn backups(&self) -> Vec<Store> {
         let options = self.shop.options().disk(&self.shop.disk.kill());
@@ -114,30 +139,42 @@ impl Model {
 }
 
 /// The calls of the steps in the guide to erasing, in their order.
-const STEPS: [&str; 8] = [
-    "Timers::cancel",
-    "stream::reset",
+const STEPS: [&str; 6] = [
     "Events::erase",
     "Events::erase_tagged",
-    "Producer::flush",
+    "Timers::cancel",
     "Store::erase_records",
     "Archiver::drop_history",
     "Store::checkpoint",
 ];
 
-fn erase(shop: &Shop, customer: usize) -> Result<()> {
+fn streams_of(customer: usize) -> [String; 2] {
+    [format!("{customer}/address"), format!("{customer}/notes")]
+}
+
+fn erase(shop: &Shop, customer: usize, mut app: Option<stream::RunningApp>) -> Result<()> {
     let Shop { store, events, timers, .. } = shop;
     let key = customer.to_string();
+    events.erase(streams_of(customer).iter().map(String::as_str))?;
+    events.erase_tagged([key.as_str()])?;
     for number in 0..2 {
         timers.cancel(&format!("{customer}/{number}"))?;
     }
-    stream::reset(store, "letters")?;
-    events.erase([format!("{customer}/address").as_str(), &format!("{customer}/notes")])?;
-    events.erase_tagged([key.as_str()])?;
     for topic in ["reminders.timers", "outbox", "profiles", "results"] {
-        store
-            .erase_records(topic, |record| record.key().is_some_and(|own| own.starts_with(key.as_bytes())))?;
+        let is_own = |record: RecordRef<'_>| record.key().is_some_and(|own| own.starts_with(key.as_bytes()));
+        shop.give_up_copies(store.erase_records(topic, is_own), &mut app)?;
+        if let Some(app) = &app {
+            assert!(app.wait_caught_up(PATIENCE)?);
+            for table in ["last", "mixed"] {
+                let rows = format!("{:?}", app.table::<String, String>(table)?.rows()?);
+                assert!(
+                    topic == "reminders.timers" || !rows.contains(&format!("{MARK}-{customer}-")),
+                    "{rows}"
+                );
+            }
+        }
     }
+    app.map_or(Ok(()), stream::RunningApp::stop)?;
     shop.archiver()?.drop_history()?;
     store.checkpoint("/checkpoint").map(drop)
 }
@@ -197,7 +234,7 @@ impl Model {
     fn erase(&mut self, customer: usize) {
         let mark = self.mark(customer);
         if self.random.one_in(2) {
-            self.crash_during(|shop, _| erase(shop, customer));
+            self.crash_during(|shop, _| erase(shop, customer, None));
         }
         let open = self.random.one_in(3).then(|| {
             let other = (customer + 1) % CUSTOMERS;
@@ -221,10 +258,18 @@ impl Model {
         ];
         let mut subscription = events.follow(Query::all(), None).unwrap();
         subscription.next_within(Duration::ZERO).unwrap();
-        erase(&self.shop, customer).unwrap();
+        let reader = self.random.one_in(2).then(|| self.view_of_other_process());
+        // An open transaction would keep the application from catching up.
+        let app = (open.is_none() && self.random.one_in(2)).then(|| self.shop.start_app().unwrap());
+        let producer = self.unflushed_producer(customer);
+        erase(&self.shop, customer, app).unwrap();
+        producer.flush().unwrap();
         for disk in [self.shop.disk.kill(), self.shop.disk.crash(self.random.next())] {
-            assert_eq!(files_with(&disk, &mark), [""; 0], "these files have {mark}");
+            for text in streams_of(customer).iter().chain([&mark]) {
+                assert_eq!(files_with(&disk, text), [""; 0], "these files have {text}");
+            }
         }
+        reader.iter().for_each(|reader| assert!(!self.rows_a_second_later(reader).contains(&mark)));
         for pool in pools {
             assert!(pool.wait_caught_up(PATIENCE).unwrap());
             pool.stop().unwrap();
@@ -328,23 +373,27 @@ impl Model {
 
     /// Forgets customers with one call each, and checks that nothing of them can be read and that all readers go on.
     fn forget(&mut self, customers: &[usize]) {
-        let app = self.random.one_in(2).then(|| self.shop.start_app().unwrap());
+        let mut app = self.random.one_in(2).then(|| self.shop.start_app().unwrap());
         app.iter().for_each(|app| self.catch_up(app));
         self.shop.commit_outbox().unwrap();
         let keys = self.shop.vault.as_ref().unwrap().0.clone();
         let marks = Vec::from_iter(customers.iter().map(|customer| self.mark(*customer)));
         let is_gone = |text: &str| !marks.iter().any(|mark| text.contains(mark));
+        let reader = self.random.one_in(2).then(|| self.view_of_other_process());
         for customer in customers {
             let others = self.of_others(*customer);
-            keys.forget(customer.to_string()).unwrap();
+            let producer = self.unflushed_producer(*customer);
+            self.shop.give_up_copies(keys.forget(customer.to_string()), &mut app).unwrap();
+            producer.flush().unwrap();
             assert_eq!(self.of_others(*customer), others);
             self.lives[*customer] += 1;
         }
         let rows = |app: &stream::RunningApp| {
-            let rows = app.table::<String, String>("last").unwrap().rows().unwrap();
-            Vec::from_iter(rows.iter().map(|row| format!("{row:?}")))
+            ["last", "mixed"]
+                .map(|table| format!("{:?}", app.table::<String, String>(table).unwrap().rows().unwrap()))
         };
         let mut read = Vec::from_iter(app.iter().flat_map(rows));
+        read.extend(reader.iter().map(|reader| self.rows_a_second_later(reader)));
         self.back_up_vault();
 
         // The program goes on. It deletes what it has of these customers, and stores nothing new for them.
@@ -391,7 +440,9 @@ impl Model {
         let has_older_vault = self.vault_dir.ends_with("-backup");
         for backup in self.backups() {
             let is_view = |topic: &str| topic == "shop.view.addresses";
-            read.extend(readable(&backup, |topic| !is_view(topic)).unwrap());
+            // Opening a backup for writing cleans it too, but cannot give up a table.
+            let is_mixed = |topic: &str| topic == "letters-mixed-changelog";
+            read.extend(readable(&backup, |topic| !is_view(topic) && !is_mixed(topic)).unwrap());
             match readable(&backup, is_view) {
                 // A hashed key does not show the subject of a row whose key is lost, and no read has rebuilt this view.
                 Err(error)

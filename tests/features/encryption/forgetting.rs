@@ -242,9 +242,12 @@ fn rows_of_windows_and_joins_have_no_subjects_of_their_own_and_are_forgotten_wit
     in_use.remove(&id("bob"));
     assert!(in_use.values().flatten().all(|topic| topic == "shop-stream-progress"), "{in_use:?}");
     assert!(changelogs.len() >= 8, "{changelogs:?}");
+    // A backup keeps the tables that the store builds again.
+    store.checkpoint("/backup").unwrap();
     keys.forget("ada").unwrap();
+    let backup = Store::options().disk(&disk).keyring(keys).open_read_only("/backup").unwrap();
     for topic in changelogs {
-        let rows = store.topic(&topic).unwrap().partition(0).unwrap().read(0, 1 << 20).unwrap();
+        let rows = backup.topic(&topic).unwrap().partition(0).unwrap().read(0, 1 << 20).unwrap();
         assert!(rows.iter().any(|row| !row.is_erased()), "{topic}");
         for row in &rows {
             let key = row.headers().get("logstead-row").or(row.key());

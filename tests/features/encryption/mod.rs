@@ -1,6 +1,7 @@
 //! Encrypted topics and their keys.
 
 mod aborted;
+mod copies;
 mod dead_letters;
 mod erasure_model;
 mod forgetting;

@@ -34,6 +34,9 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 /// The row of the view that has the data of all customers. Only a shop without encryption has it.
 const ALL: &str = "all";
 
+/// The key of the rows that have the data of all customers, and belong to the subject `start`.
+const MIXED: &str = "start/all";
+
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Addresses(pub(super) Vec<String>);
 
@@ -93,7 +96,7 @@ impl Setup {
         }
     }
 
-    fn pass_time(&self, disk: &SimDisk, time: Duration) {
+    pub(super) fn pass_time(&self, disk: &SimDisk, time: Duration) {
         self.clock.advance(time);
         disk.set_time_ms(self.clock.now_ms());
     }
@@ -215,6 +218,7 @@ impl Shop {
             .windowed_by(Tumbling::of_ms(60_000))
             .reduce(|all, one| format!("{all}{one}"));
         joined.top(2, |_, text| text.len()).named("longest");
+        letters.group_by(|_, _| MIXED.to_owned()).reduce(|all, one| format!("{all}{one}")).named("mixed");
         app
     }
 
@@ -276,7 +280,7 @@ impl Shop {
     pub(super) fn work(&self, random: &mut Random) -> Result<()> {
         let store = &self.store;
         let key = random.below(CUSTOMERS as u64).to_string();
-        match random.below(15) {
+        match random.below(17) {
             0 | 1 => {
                 let (topic, partition) =
                     [("outbox", 0), ("outbox", 1), ("dead", 0)][random.below(3) as usize];
@@ -315,9 +319,30 @@ impl Shop {
                 })? {}
             }
             13 => stream::reset(store, "letters")?,
+            14 | 15 => self.update_unread_view()?,
             _ => drop(store.run_retention_now()?),
         }
         Ok(())
+    }
+
+    /// Fills a view that is not open at any other time.
+    pub(super) fn update_unread_view(&self) -> Result<()> {
+        let view = self.events.view("unread", Query::kinds(["Moved"]), |event, rows| {
+            let earlier = rows.get(MIXED)?.unwrap_or_default();
+            Ok(rows.put(MIXED, [&earlier, event.data()].concat()))
+        });
+        view?.update()
+    }
+
+    /// Takes the result of an erasure. If that names tables, gives them up as its error says.
+    pub(super) fn give_up_copies<T>(&self, erased: Result<T>, app: &mut Option<RunningApp>) -> Result<()> {
+        let Err(error) = erased else { return Ok(()) };
+        let ErrorKind::CopiesRemain { topics, .. } = error.kind() else { return Err(error) };
+        let outbox = self.store.topic("outbox")?;
+        let has_lost_letters = outbox.iter_partitions().any(|part| part.try_log_start_offset().unwrap() > 0);
+        assert!(has_lost_letters && topics.iter().all(|topic| topic.starts_with("letters-")), "{error}");
+        app.take().map_or(Ok(()), RunningApp::stop)?;
+        stream::reset(&self.store, "letters")
     }
 
     /// Sends the new letters of the outbox to the dead-letter topic, with an error that quotes them.

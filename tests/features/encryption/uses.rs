@@ -194,7 +194,8 @@ fn a_stream_application_keeps_its_state_encrypted_and_survives_forgotten_records
             running.table::<u64, u64>("by-length").unwrap(),
             running.table::<String, String>("last").unwrap(),
         );
-        let expected = [2, 3, 5][round as usize - 1];
+        // The counts are built again without the letters that are forgotten.
+        let expected = [2, 2, 4][round as usize - 1];
         assert_eq!(counts.get(&(SECRET.len() as u64)).unwrap(), Some(expected));
         assert_eq!(last.get(&"ada".to_owned()).unwrap().is_some(), round != 2);
         assert_eq!(last.get(&"bob".to_owned()).unwrap(), Some(format!("{SECRET}!")));

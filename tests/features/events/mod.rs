@@ -10,6 +10,7 @@ mod costs;
 mod deciding;
 mod erasing;
 mod erasing_beside;
+mod erasing_history;
 mod erasing_model;
 mod erasing_views;
 mod following;

@@ -7,6 +7,7 @@ mod closing;
 mod counts;
 mod database;
 mod defaults;
+mod erasing;
 mod failures;
 mod foreign_keys;
 mod forgetting;
