@@ -105,8 +105,8 @@ fn what_producers_and_transactions_hold_is_erased_and_forgotten_too() -> Result<
 /// Its one row belongs to no customer.
 fn guest_list(events: &Events) -> Result<View> {
     events.view("guests", Query::all(), |event, rows| {
-        let earlier = rows.get("all")?.unwrap_or_default();
-        Ok(rows.put("all", [&earlier, event.data()].concat()))
+        let earlier = rows.get("all")?.unwrap_or_default().to_vec();
+        Ok(rows.put("all", [&earlier[..], event.data()].concat()))
     })
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use logstead::archive::{Archive, Restore};
 use logstead::codec::{Json, Plain};
 use logstead::encryption::Keyring;
-use logstead::events::{Append, Event, Expected, Query, TypedView, ViewConfig};
+use logstead::events::{Append, Event, Events, Expected, Query, TypedView, ViewConfig};
 use logstead::pool::HandlerError;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::typed::TypedTopic;

@@ -328,8 +328,8 @@ impl Shop {
     /// Fills a view that is not open at any other time.
     pub(super) fn update_unread_view(&self) -> Result<()> {
         let view = self.events.view("unread", Query::kinds(["Moved"]), |event, rows| {
-            let earlier = rows.get(MIXED)?.unwrap_or_default();
-            Ok(rows.put(MIXED, [&earlier, event.data()].concat()))
+            let earlier = rows.get(MIXED)?.unwrap_or_default().to_vec();
+            Ok(rows.put(MIXED, [&earlier[..], event.data()].concat()))
         });
         view?.update()
     }

@@ -283,11 +283,11 @@ fn a_record_that_could_not_be_sent_is_refused_when_its_timer_is_set() {
 
 #[test]
 fn the_record_for_an_encrypted_topic_never_waits_in_plain_text() {
-    let with_key = |disk: SimDisk| {
+    let with_key = |disk: logstead::testing::SimDisk| {
         let clock = logstead::clock::ManualClock::new(1_800_000_000_000);
         World { store: crate::common::with_key(&clock).disk(&disk).open(DIR).unwrap(), clock, disk }
     };
-    let world = with_key(SimDisk::new(1));
+    let world = with_key(logstead::testing::SimDisk::new(1));
     world.store.create_topic("secret", TopicConfig::keep_all().encrypted()).unwrap();
     let headers = [header("by", "1234567")];
     let record = Record::to("secret").value("1234567").headers(&headers);
