@@ -384,8 +384,9 @@ impl Shop {
             errors.extend(failure(event?.decode::<Misread>()));
         }
         self.view.update()?;
+        let reader = Events::open(&self.options().open_read_only("/data")?, "shop")?;
         let rows: TypedView<String, u32> =
-            self.events.view_with("addresses", Query::all(), ViewConfig::new(Json), |_, _| Ok(()))?;
+            reader.view_with("addresses", Query::all(), ViewConfig::new(Json), |_, _| Ok(()))?;
         errors.extend((0..CUSTOMERS).filter_map(|customer| failure(rows.get(customer.to_string()))));
         let failing = self.events.view("failing", Query::kinds(["Moved"]), |event, _| {
             Ok(serde_json::from_slice::<u32>(event.data()).map(drop)?)
