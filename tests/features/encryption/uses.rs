@@ -214,7 +214,7 @@ fn a_stream_application_keeps_its_state_encrypted_and_survives_forgotten_records
     let home = Home::open(dir.path());
     let changelog = "post-by-length-changelog";
     home.store.delete_topic(changelog).unwrap();
-    home.store.create_topic(changelog, TopicConfig::default()).unwrap();
+    home.store.create_topic(changelog, TopicConfig::default().plain()).unwrap();
     let error = letters(&home.store, AppConfig::default()).err().unwrap();
     assert!(matches!(error.kind(), ErrorKind::InvalidTopic { topic, .. } if topic == changelog), "{error}");
 }
