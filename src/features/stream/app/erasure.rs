@@ -8,10 +8,9 @@
 //! - An erasure has the turn of each application that reads its topic, which needs that turn to begin a run and to
 //!   commit. A run that an erasure has overlapped neither commits nor shows its tables, and is repeated.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::context::AppContext;
 use super::plan::Plan;
@@ -38,44 +37,18 @@ impl Readers {
     }
 }
 
-/// What one application shares with erasures.
-#[derive(Default)]
-pub(super) struct ErasureWatch {
-    turn: Mutex<()>,
-    has_erased: AtomicBool,
-    /// The store refers to them only weakly.
-    readers: OnceLock<Vec<Arc<Readers>>>,
-}
-
-impl ErasureWatch {
-    pub(super) fn register(context: &Arc<AppContext>, plan: &Plan) -> Result<()> {
-        let inputs = plan.inputs().filter(|_| !plan.topology.states.is_empty());
-        let all = inputs.map(|(_, topic)| Readers::of(&context.store, topic.name()));
-        let all = all.collect::<Result<Vec<_>>>()?;
-        for readers in context.erasures.readers.get_or_init(|| all) {
-            let mut apps = readers.0.lock();
-            apps.retain(|app| app.strong_count() > 0 && app.as_ptr() != Arc::as_ptr(context));
-            apps.push(Arc::downgrade(context));
-        }
-        Ok(())
+/// Makes an application known to the erasures in its input topics.
+pub(super) fn register(context: &Arc<AppContext>, plan: &Plan) -> Result<()> {
+    let inputs = plan.inputs().filter(|_| !plan.topology.states.is_empty());
+    let all = inputs.map(|(_, topic)| Readers::of(&context.store, topic.name()));
+    let all = all.collect::<Result<Vec<_>>>()?;
+    for readers in &all {
+        let mut apps = readers.0.lock();
+        apps.retain(|app| app.strong_count() > 0 && app.as_ptr() != Arc::as_ptr(context));
+        apps.push(Arc::downgrade(context));
     }
-
-    /// Waits for a running erasure. No other one begins while the guard exists.
-    pub(super) fn begin_run(&self) -> MutexGuard<'_, ()> {
-        let turn = self.turn.lock();
-        self.has_erased.store(false, Ordering::SeqCst);
-        turn
-    }
-
-    /// Returns `None` if the run must end. It does not wait, because the erasure may be waiting for its databases.
-    pub(super) fn begin_commit(&self) -> Option<MutexGuard<'_, ()>> {
-        self.turn.try_lock().filter(|_| !self.has_erased())
-    }
-
-    /// Returns whether an erasure has overlapped this run.
-    pub(super) fn has_erased(&self) -> bool {
-        self.has_erased.load(Ordering::SeqCst)
-    }
+    context.erasures.readers.get_or_init(|| Box::new(all));
+    Ok(())
 }
 
 /// Ends the runs of the applications with tables that read `topic`, and lets none begin until `work` has returned.
@@ -85,9 +58,8 @@ fn without_runs<T>(store: &Store, topic: &str, work: impl FnOnce() -> Result<T>)
     let mut apps = Vec::from_iter(listed.iter().filter_map(Weak::upgrade));
     // Erasures in other topics take the turns in the same order.
     apps.sort_by_key(Arc::as_ptr);
-    let _turns = Vec::from_iter(apps.iter().map(|app| app.erasures.turn.lock()));
+    let _turns = Vec::from_iter(apps.iter().map(|app| app.erasures.end_run()));
     for app in &apps {
-        app.erasures.has_erased.store(true, Ordering::SeqCst);
         app.withdraw_tables();
         app.wake_all();
     }
