@@ -298,7 +298,10 @@ fn records_that_were_accepted_are_stored_although_a_size_limit_is_lowered() {
     for (lowered, config) in
         lowered.into_iter().zip([TopicConfig::keep_all(), TopicConfig::keep_all().encrypted()])
     {
-        let store = crate::common::with_key(&ManualClock::new(NOW as _)).in_memory().open("/s").unwrap();
+        let store = crate::common::with_key(&ManualClock::new(NOW as _))
+            .disk(&SimDisk::in_memory())
+            .open("/s")
+            .unwrap();
         let partition =
             store.create_topic("t", crate::common::plain_by_default(config)).unwrap().partition(0).unwrap();
         let producer =

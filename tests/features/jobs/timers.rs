@@ -315,7 +315,10 @@ fn the_record_for_an_encrypted_topic_never_waits_in_plain_text() {
 #[test]
 fn the_timer_of_a_forgotten_subject_does_not_fire() {
     let clock = logstead::clock::ManualClock::new(1_800_000_000_000);
-    let vault = crate::common::with_key(&clock).in_memory().open("/vault").unwrap();
+    let vault = crate::common::with_key(&clock)
+        .disk(&logstead::testing::SimDisk::in_memory())
+        .open("/vault")
+        .unwrap();
     let keys = logstead::encryption::SubjectKeys::open(&vault).unwrap();
     let disk = logstead::testing::SimDisk::new(1);
     let store = manual(&clock).keyring(keys.clone()).disk(&disk).open(DIR).unwrap();

@@ -111,7 +111,10 @@ fn a_deadline_comes_although_new_events_never_stop() {
 #[test]
 fn an_erased_or_forgotten_event_gets_neither_a_reaction_nor_its_deadline() {
     for run in RUNNERS {
-        let vault = crate::common::with_key(&ManualClock::new(START_MS)).in_memory().open("/vault").unwrap();
+        let vault = crate::common::with_key(&ManualClock::new(START_MS))
+            .disk(&SimDisk::in_memory())
+            .open("/vault")
+            .unwrap();
         let keys = SubjectKeys::open(&vault).unwrap();
         let encrypted = TopicConfig::default().encrypted();
         let shop = Shop::with(SimDisk::new(1), "/data", options().keyring(keys.clone()), encrypted);
