@@ -17,7 +17,7 @@ const NO_STEPS: [(&str, &str); 9] = [
     (
         "Worker pools have threads, and a model of their own.",
         "Group::jobs Group::jobs_with Group::run_batches Group::run_transactional_with Group::run_with Store::dead_letters \
-         Events::process_manager",
+         Events::process_manager Group::skip Store::failing_records",
     ),
     (
         "They matter only with several members, which `group_model` has.",
@@ -29,7 +29,7 @@ const NO_STEPS: [(&str, &str); 9] = [
     ),
     (
         "The reference has neither types of events nor states of queries.",
-        "Aggregates::command_over Aggregates::snapshots_with Aggregates::snapshot_version Events::snapshots Events::view_with Events::with_type",
+        "Aggregates::command_over Aggregates::snapshots_with Aggregates::snapshot_version Events::snapshots Events::view_with Events::with_type Events::query_of",
     ),
     ("They have a model with threads, `rules_model`.", "Aggregates::deadlines Events::claimed_by"),
     ("It only reads the clock.", "Events::now_ms"),

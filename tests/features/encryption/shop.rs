@@ -37,7 +37,7 @@ const ALL: &str = "all";
 /// The key of the rows that have the data of all customers, and belong to the subject `start`.
 const MIXED: &str = "start/all";
 
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Addresses(pub(super) Vec<String>);
 
 /// A type that does not fit the stored events.
