@@ -19,6 +19,7 @@ const FOLDERS: &[(&str, &[&[&str]])] = &[
             &["pool", "timers", "encryption"],
             &["stream", "catch_up"],
             &["events"],
+            &["forgetting"],
         ],
     ),
     ("ops", &[&["archive"], &["inspect"], &["inbox", "shell"], &["fuzzing"]]),

@@ -194,7 +194,8 @@ fn a_stream_application_keeps_its_state_encrypted_and_survives_forgotten_records
             running.table::<u64, u64>("by-length").unwrap(),
             running.table::<String, String>("last").unwrap(),
         );
-        let expected = [2, 3, 5][round as usize - 1];
+        // The counts are built again without the letters that are forgotten.
+        let expected = [2, 2, 4][round as usize - 1];
         assert_eq!(counts.get(&(SECRET.len() as u64)).unwrap(), Some(expected));
         assert_eq!(last.get(&"ada".to_owned()).unwrap().is_some(), round != 2);
         assert_eq!(last.get(&"bob".to_owned()).unwrap(), Some(format!("{SECRET}!")));
@@ -213,7 +214,7 @@ fn a_stream_application_keeps_its_state_encrypted_and_survives_forgotten_records
     let home = Home::open(dir.path());
     let changelog = "post-by-length-changelog";
     home.store.delete_topic(changelog).unwrap();
-    home.store.create_topic(changelog, TopicConfig::default()).unwrap();
+    home.store.create_topic(changelog, TopicConfig::default().plain()).unwrap();
     let error = letters(&home.store, AppConfig::default()).err().unwrap();
     assert!(matches!(error.kind(), ErrorKind::InvalidTopic { topic, .. } if topic == changelog), "{error}");
 }
@@ -229,7 +230,7 @@ fn dead_letters_of_an_encrypted_topic_are_encrypted() {
         ("plain.dead", TopicConfig::default()),
         ("letters.dead", TopicConfig::default().encrypted()),
     ] {
-        store.create_topic(name, config).unwrap();
+        store.create_topic(name, crate::common::plain_by_default(config)).unwrap();
     }
     let start = |pattern: &'static str, dead: &str| {
         let group = store.group(&format!("{pattern}-{dead}")).from_beginning();

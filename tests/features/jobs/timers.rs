@@ -283,11 +283,20 @@ fn a_record_that_could_not_be_sent_is_refused_when_its_timer_is_set() {
 
 #[test]
 fn the_record_for_an_encrypted_topic_never_waits_in_plain_text() {
-    let world = World::new();
+    let with_key = |disk: logstead::testing::SimDisk| {
+        let clock = logstead::clock::ManualClock::new(1_800_000_000_000);
+        World { store: crate::common::with_key(&clock).disk(&disk).open(DIR).unwrap(), clock, disk }
+    };
+    let world = with_key(logstead::testing::SimDisk::new(1));
     world.store.create_topic("secret", TopicConfig::keep_all().encrypted()).unwrap();
     let headers = [header("by", "1234567")];
     let record = Record::to("secret").value("1234567").headers(&headers);
-    let refused = world.store.timers("plain").unwrap().send_at("1", 0, record).unwrap_err();
+    let refused = world
+        .store
+        .timers_with("plain", TopicConfig::default().plain())
+        .unwrap()
+        .send_at("1", 0, record)
+        .unwrap_err();
     assert!(refused.to_string().contains("TopicConfig::encrypted"), "{refused}");
     let encrypted = || TopicConfig::default().encrypted();
     assert!(world.store.timers_with("plain", encrypted()).is_err());
@@ -298,17 +307,21 @@ fn the_record_for_an_encrypted_topic_never_waits_in_plain_text() {
             "{file:?}"
         );
     }
-    let next = world.killed();
+    let next = with_key(world.disk.kill());
     assert_eq!(next.store.timers("d").unwrap().fire_due().unwrap(), 1);
     assert_eq!(next.numbers("secret"), [1_234_567]);
 }
 
 #[test]
 fn the_timer_of_a_forgotten_subject_does_not_fire() {
-    let vault = World::new();
-    let keys = logstead::encryption::SubjectKeys::open(&vault.store).unwrap();
+    let clock = logstead::clock::ManualClock::new(1_800_000_000_000);
+    let vault = crate::common::with_key(&clock)
+        .disk(&logstead::testing::SimDisk::in_memory())
+        .open("/vault")
+        .unwrap();
+    let keys = logstead::encryption::SubjectKeys::open(&vault).unwrap();
     let disk = logstead::testing::SimDisk::new(1);
-    let store = manual(&vault.clock).keyring(keys.clone()).disk(&disk).open(DIR).unwrap();
+    let store = manual(&clock).keyring(keys.clone()).disk(&disk).open(DIR).unwrap();
     store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();
     let timers = store.timers_with("d", TopicConfig::default().encrypted()).unwrap();
     (1..3).for_each(|id| set(&timers, id, 0));

@@ -8,6 +8,7 @@ mod commits;
 mod counts;
 mod database;
 mod defaults;
+mod erasing;
 mod expiry;
 mod failures;
 mod foreign_keys;
@@ -47,7 +48,7 @@ fn store(topics: &[(&str, u32)]) -> Store {
 
 fn with_topics(store: Store, topics: &[(&str, u32)]) -> Store {
     for (topic, partitions) in topics {
-        store.create_topic(topic, TopicConfig::keep_all().partitions(*partitions)).unwrap();
+        store.create_topic(topic, TopicConfig::keep_all().partitions(*partitions).plain()).unwrap();
     }
     store
 }
