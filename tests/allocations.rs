@@ -155,6 +155,11 @@ fn per_record(durability: Durability, acks: Acks, count: u64) -> (f64, f64) {
     (sending as f64 / count as f64, reading as f64 / found as f64)
 }
 
+/// Lets a store with a keyring accept settings that may or may not ask for encryption.
+fn plain_by_default(config: logstead::TopicConfig) -> logstead::TopicConfig {
+    if config.get_encrypted() { config } else { config.plain() }
+}
+
 #[test]
 fn no_allocation_per_record() {
     let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);

@@ -32,7 +32,7 @@ fn held_bytes<T>(form: Form, keep: fn(Records) -> T) -> usize {
     let store = options.keyring(Key::random().unwrap()).open(dir.path()).unwrap();
     let config = TopicConfig::keep_all().durability(Durability::PageCache);
     let config = if form == Form::Encrypted { config.encrypted() } else { config };
-    let topic = store.create_topic("t", crate::common::plain_by_default(config)).unwrap();
+    let topic = store.create_topic("t", crate::plain_by_default(config)).unwrap();
     let compression = if form == Form::Compressed { Compression::Lz4 } else { Compression::None };
     let producer = store.producer_with(ProducerConfig::default().compression(compression)).unwrap();
     for number in 0..BATCHES {

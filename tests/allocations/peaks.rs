@@ -131,7 +131,7 @@ impl Backlog {
     fn topic(&self, name: &str, config: TopicConfig) -> Topic {
         let config = config.durability(Durability::PageCache).compression(self.shape.compression);
         self.store
-            .open_topic(name, crate::common::plain_by_default(config.partitions(self.shape.partitions)))
+            .open_topic(name, crate::plain_by_default(config.partitions(self.shape.partitions)))
             .unwrap()
     }
 
@@ -433,7 +433,7 @@ fn send_back(at: &Backlog) {
     let config = TopicConfig::keep_all().durability(Durability::PageCache).compression(at.shape.compression);
     add_letters(
         &at.store,
-        &at.store.open_topic("letters", crate::common::plain_by_default(config)).unwrap(),
+        &at.store.open_topic("letters", crate::plain_by_default(config)).unwrap(),
         0..at.shape.records,
         &at.value,
     );
