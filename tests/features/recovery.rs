@@ -519,7 +519,14 @@ fn a_subscription_stores_no_position_beyond_dropped_events() {
 }
 
 /// Opens a view with one row of all letters. `applied` gets each new value of that row.
-fn view_with(events: &Events, mut applied: impl FnMut(&[u8]) + Send + 'static) -> View {
+fn view_with(events: &Events, applied: impl FnMut(&[u8]) + Send + 'static) -> View {
+    view_with_box(events, Box::new(applied))
+}
+
+type Applied = Box<dyn FnMut(&[u8]) + Send>;
+
+/// It is not generic, so all handles of the view have one closure.
+fn view_with_box(events: &Events, mut applied: Applied) -> View {
     let view = events.view("word", Query::all(), move |event, rows| {
         let word = [rows.get("k")?.unwrap_or_default(), event.data()].concat();
         applied(&word);

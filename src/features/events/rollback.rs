@@ -30,7 +30,7 @@ impl Events {
             by_type.lock().entry(key).or_default().insert(event.kind.clone(), needed);
             needed
         });
-        event.encoding.needed_steps = (needed > 0).then(|| needed.to_string());
+        event.encoding.needed_steps = (needed > 0).then(|| format!("{needed} {}", event.kind));
     }
 
     /// Returns the last step that changes one of the last events of a kind, or that these need themselves.

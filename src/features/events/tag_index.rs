@@ -36,6 +36,8 @@ pub(super) struct Checked {
     pub(super) to_read_again: Range<Offset>,
     /// The end that the mark has.
     pub(super) marked: Offset,
+    /// The number of types and aggregates that were registered at the last check.
+    pub(super) registered: usize,
     /// Whether the type has turned out to give tags.
     pub(super) has_tags: bool,
 }

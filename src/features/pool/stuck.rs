@@ -13,6 +13,8 @@ use crate::client::group::returns::{has_group, has_source, is_returns};
 use crate::features::handlers::{DeadLetters, HandlerError, Stoppable};
 use crate::{ErrorKind, Group, Offset, Result, Store, TopicPartition};
 
+const IN_BATCH: &str = "a batch with this record fails, and a skip splits it to find the bad one";
+
 /// A record, an event or a deadline that a group does not get past. See [`Store::failing_records`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -33,7 +35,7 @@ pub struct FailingRecord {
 
 impl Store {
     /// Returns the records whose last attempt has failed in a running worker pool or process manager. Of a failing
-    /// batch that is the first record of each partition or key. `logstead failures` prints them.
+    /// batch that is the first record of each partition or key, and its cause says so. `logstead failures` prints them.
     ///
     /// If letters were sent back and no member of their group reads them, the list has the first of each partition. A
     /// read-only store cannot ask the pools. It returns what [services](super::PoolConfig::service) have noted with
@@ -105,7 +107,10 @@ fn failing_in_pool(pool: &PoolContext) -> Vec<FailingRecord> {
                 since_ms: Some(
                     now_ms.saturating_sub_unsigned(now.saturating_sub(failed.since).as_millis() as u64),
                 ),
-                cause: failed.cause(may_have_data).to_owned(),
+                cause: match failed.batch {
+                    Some(_) => format!("{IN_BATCH}: {}", failed.cause(may_have_data)),
+                    None => failed.cause(may_have_data).to_owned(),
+                },
             }));
         });
     }
@@ -141,6 +146,9 @@ impl Group {
     /// # Errors
     /// Returns [`ErrorKind::RequestRefused`] unless the record is failing now, [`ErrorKind::TimedOut`] if its attempt
     /// does not end, and the errors of storing its letter. The record is then tried again as before.
+    ///
+    /// A record of a failing batch is refused too, and the batch is split, so that its bad record soon fails alone. A
+    /// pool whose subscription matches `<group>.dead` refuses with [`ErrorKind::InvalidConfig`].
     pub fn skip(&self, topic: &str, partition: i32, offset: Offset) -> Result<()> {
         callback::check_outside("Group::skip")?;
         self.groups.check_process()?;
@@ -178,6 +186,9 @@ fn give_up(pool: &Arc<PoolContext>, task: &mut Task, cause: &str) -> Result<bool
         Some(letters) => letters,
         None => {
             let name = format!("{}.dead", pool.group.id());
+            if pool.reads_own_letters {
+                return Err(super::reads_dead_letters(&name));
+            }
             own_letters = DeadLetters::in_own_topic(&pool.group, &name, "skip", |topic| {
                 topic == task.first().record.topic()
             })?;

@@ -144,7 +144,8 @@ fn a_topic_with_other_settings_is_updated_unless_the_error_says_that_it_cannot_b
             assert_eq!(site.store.update_topic("t", config.clone()).is_ok(), is_advised, "{error}");
             let name = if is_advised { "t".to_owned() } else { format!("another-{number}") };
             assert!(is_advised || error.to_string().contains("create another topic"), "{error}");
-            site.store.open_topic(&name, crate::common::plain_by_default(config)).unwrap();
+            let config = if is_advised { config } else { crate::common::plain_by_default(config) };
+            site.store.open_topic(&name, config).unwrap();
         }
     });
 }

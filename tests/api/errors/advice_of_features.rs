@@ -179,6 +179,7 @@ fn events_rows_and_records_are_stored_and_read_with_the_types_that_their_errors_
         .view_with("v", Query::all(), ViewConfig::new(Json), |_, rows| Ok(rows.put("k", &"one".to_owned())?))
         .unwrap();
     texts.update().unwrap();
+    drop(texts);
     let numbers = |config: ViewConfig<String, u64>| -> TypedView<String, u64> {
         events.view_with("v", Query::all(), config, |_, rows| Ok(rows.put("k", &1)?)).unwrap()
     };
@@ -298,7 +299,8 @@ fn a_producer_that_timed_out_or_was_full_stores_each_record_once() {
         told(waited, "with Producer::flush, or with Store::close if the producer is closed");
         if is_closed {
             store.close().unwrap();
-            assert_eq!(letters(&options(&disk).open("/s").unwrap(), 0).unwrap(), "abcde");
+            let with_key = options(&disk).keyring(logstead::encryption::Key::from_bytes([7; 32]));
+            assert_eq!(letters(&with_key.open("/s").unwrap(), 0).unwrap(), "abcde");
         } else {
             producer.flush().unwrap();
             told(sent, "send again later");

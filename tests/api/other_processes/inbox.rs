@@ -25,7 +25,7 @@ use crate::waiting::{PATIENCE, until};
 fn start(options: StoreOptions) -> (TempDir, Store, Inbox) {
     let dir = tempfile::tempdir().unwrap();
     let store = options.inbox(true).open(&dir).unwrap();
-    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    store.create_topic("t", TopicConfig::keep_all().plain()).unwrap();
     let inbox = Inbox::open(&dir).unwrap().timeout(PATIENCE);
     (dir, store, inbox)
 }
@@ -183,7 +183,7 @@ fn records_for_encrypted_topics_and_event_stores_never_reach_the_folder() {
     // Nobody serves this store, so a call that had written a request would wait.
     let (_dir, store, inbox) = start(manual(&ManualClock::new(1)).keyring(Key::from_bytes([7; 32])));
     store.create_topic("secret", TopicConfig::default().encrypted()).unwrap();
-    drop(Events::open(&store, "bank").unwrap());
+    drop(Events::open_with(&store, "bank", TopicConfig::default().plain()).unwrap());
     for (topic, why) in [("secret", "plain text"), ("bank", "event store")] {
         let error = inbox.send_all([Record::to(topic).key("k").value("v")]).unwrap_err();
         assert!(
@@ -473,7 +473,10 @@ fn a_running_pool_is_moved_past_a_bad_record_and_gets_its_dead_letters_back() {
         handled.lock().unwrap().push(record.offset());
         match record.offset() {
             0 => Err(HandlerError::from("try again")),
-            1 | 2 => Err(HandlerError::permanent("bad")),
+            // If a returned record failed again, the second call could find its new letter.
+            1 | 2 if record.headers().get("logstead-sent-back").is_none() => {
+                Err(HandlerError::permanent("bad"))
+            }
             _ => Ok(()),
         }
     });

@@ -142,6 +142,42 @@ fn a_type_gives_no_tag_to_the_events_of_another_with_the_same_kind() -> Result<(
 }
 
 #[test]
+fn an_aggregate_that_is_registered_late_takes_its_events_back() -> Result<()> {
+    #[derive(Serialize, Deserialize)]
+    enum Tool {
+        Lent { member: String },
+    }
+    impl EventType for Tool {}
+    #[derive(Clone, Default)]
+    struct Shed;
+    impl TypedAggregate for Shed {
+        type Event = Tool;
+        fn apply(&mut self, _: &Tool) {}
+    }
+    let store = Store::in_memory()?;
+    let lend = |_: &Shed| Ok::<_, Error>([Tool::Lent { member: "ada".into() }]);
+    Events::open(&store, "library")?.aggregates::<Shed>().execute("tool-1", lend)?;
+    let events = Events::open(&store, "library")?.with_type::<Loan>();
+    positions(&events, &Query::tags(["bob"]))?;
+    let _tools = events.aggregates::<Shed>();
+    events.erase_tagged(["ada"])?;
+    assert_eq!(events.version("tool-1")?, 1);
+    Ok(())
+}
+
+#[test]
+fn a_rule_and_an_erasure_by_an_old_tag_stop_at_the_converted_event_of_a_newer_release() -> Result<()> {
+    let events = Events::open(&Store::in_memory()?, "library")?;
+    events.append("book-1", 0, [untagged("ada").tag("person:ada").header("logstead-needs", "1 Lent")])?;
+    let loans = events.aggregates::<Loans>();
+    let rule = loans.command_over(Query::tags(["ada"])).execute(|_| Ok::<_, Error>([lent("ada")]));
+    for error in [rule.err().unwrap(), events.erase_tagged(["ada"]).unwrap_err()] {
+        assert!(matches!(error.kind(), ErrorKind::UnknownEvent { position: 0, .. }), "{error}");
+    }
+    Ok(())
+}
+
+#[test]
 fn a_reader_that_has_missed_a_new_tag_gets_an_error_when_the_type_is_registered() -> Result<()> {
     let events = library(&Store::in_memory()?)?;
     let found = events.read(&Query::tags(["ada"]), ..)?.next().unwrap()?;

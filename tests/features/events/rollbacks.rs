@@ -68,6 +68,39 @@ fn an_older_release_reads_unchanged_events_and_refuses_converted_ones() -> Resul
 }
 
 #[test]
+fn the_steps_that_an_event_needs_do_not_pass_to_another_kind_with_its_headers() -> Result<()> {
+    let events = after_rollback(&Store::in_memory()?)?;
+    let late = events.get(4)?.unwrap();
+    let effect =
+        late.headers().fold(Event::new("Returned", ""), |effect, (name, value)| effect.header(name, value));
+    events.append("book-3", 0, [effect])?;
+    events.get(6)?.unwrap().decode::<Old>().map(drop)
+}
+
+#[test]
+fn a_step_counts_if_it_changes_a_null_in_an_untagged_variant() -> Result<()> {
+    #[derive(Serialize, Deserialize)]
+    enum Card<const STEPS: usize> {
+        Lost,
+        #[serde(untagged)]
+        Issued {
+            limit: Option<u32>,
+        },
+    }
+    impl EventType for Card<0> {}
+    impl EventType for Card<1> {
+        const UPGRADES: &[Upgrade] =
+            &[|_, data| data["limit"] = data["limit"].as_u64().unwrap_or(100).into()];
+    }
+    let events = Events::open(&Store::in_memory()?, "library")?;
+    events.append("card-1", 0, [Event::encode(&Card::<0>::Issued { limit: None })])?;
+    events.append("card-2", 0, [Event::encode(&Card::<1>::Issued { limit: None })])?;
+    let newest = events.read(&events.query_of::<Card<0>>(), ..)?.next_back().unwrap()?;
+    assert_says(newest.decode::<Card<0>>(), "after a step");
+    Ok(())
+}
+
+#[test]
 fn an_older_manager_stops_at_a_renamed_event_and_is_listed() -> Result<()> {
     let store = Store::in_memory()?;
     let events = after_rollback(&store)?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use logstead::pool::{HandlerError, OnError, OrderBy, PoolConfig, Received, SendBackReport, WorkerPool};
 use logstead::{CleanupPolicy, ErrorKind, Record, TopicConfig, header};
 
-use super::{World, committed, next, number, until};
+use super::{World, committed, next, number, ready, until, until_buffered};
 use crate::waiting::PATIENCE;
 
 fn with_letters() -> PoolConfig {
@@ -381,4 +381,54 @@ fn a_letter_that_an_earlier_version_has_stored_without_its_value_is_sent_back_fr
     assert!(send_back(&world).refused[0].error.to_string().contains("names no group"));
     assert_eq!(world.store.dead_letters("dead").unwrap().to_group("g").send_back().unwrap().sent, 1);
     assert_eq!(world.take("g", number), [5]);
+}
+
+#[test]
+fn a_record_comes_back_after_its_original_has_expired_unless_its_key_has_a_newer_value() {
+    for expires_first in [true, false] {
+        let world = World::new();
+        let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT_DELETE);
+        world.store.update_topic("t", config).unwrap();
+        world.send("t", 0..3);
+        fail_all(&world, "g");
+        if !expires_first {
+            assert_eq!(send_back(&world).sent, 3);
+        }
+        world.store.delete_records("t", 0, 2).unwrap();
+        world.send("t", [1]);
+        assert_eq!(send_back(&world).sent, if expires_first { 2 } else { 0 });
+        let mut offsets = world.take("g", |record| record.offset());
+        offsets.sort();
+        assert_eq!(offsets, [0, 2, 3]);
+    }
+}
+
+#[test]
+fn a_moved_key_waits_for_its_returned_record() {
+    let world = World::new();
+    world.send("t", 0..8);
+    fail_all(&world, "g");
+    world.store.update_topic("t", TopicConfig::default().partitions(4)).unwrap();
+    assert_eq!(send_back(&world).sent, 8);
+    let jobs = world.jobs(PoolConfig::service().order_by(OrderBy::Key));
+    (0..8).for_each(|_| next(&jobs).retry_after(Duration::from_secs(60), "busy"));
+    world.send("t", 0..8);
+    until_buffered(&jobs, 16);
+    assert!(ready(&jobs).is_none());
+    world.run_until(|| {
+        ready(&jobs).into_iter().for_each(|job| job.ack());
+        jobs.progress().handled == 16
+    });
+}
+
+#[test]
+fn a_returned_record_is_marked_if_it_has_room_for_a_header() {
+    let world = World::new();
+    let headers = Vec::from_iter((0..1_000).map(|_| header("h", "v")));
+    let records = [995, 999, 1_000].map(|count| Record::to("t").value("v").headers(&headers[..count]));
+    world.store.producer().unwrap().send_all(records).unwrap();
+    fail_all(&world, "g");
+    assert_eq!(send_back(&world).sent, 3);
+    let got = world.take("g", |it| (it.headers().len(), it.headers().get("logstead-sent-back").is_some()));
+    assert_eq!(got, [(996, true), (1_000, true), (1_000, false)]);
 }

@@ -151,3 +151,58 @@ fn only_a_reset_that_goes_back_repeats_finished_records() {
         assert_eq!(repeated, expected);
     }
 }
+
+#[test]
+fn a_reset_that_moves_one_partition_forward_repeats_nothing_in_another() {
+    let world = World::new();
+    world.store.update_topic("t", TopicConfig::default().partitions(2)).unwrap();
+    let records = [0, 0, 1, 1].map(|partition| Record::to("t").partition(partition).value("v"));
+    world.store.producer().unwrap().send_all(records).unwrap();
+    let start = || world.jobs(PoolConfig::service().order_by(OrderBy::Key));
+    let jobs = start();
+    for job in [(); 4].map(|()| next(&jobs)) {
+        if job.record().offset() == 0 { job.retry_after(PATIENCE, "busy") } else { job.ack() }
+    }
+    jobs.stop().unwrap();
+    let mut plan = world.store.group("g").plan_reset("t", ResetTo::Offset(0)).unwrap();
+    plan.moves[0].to = 1;
+    plan.apply().unwrap();
+    let jobs = start();
+    let job = next(&jobs);
+    assert_eq!((job.record().partition(), job.record().offset()), (1, 0));
+    job.ack();
+    assert!(!matches!(jobs.try_recv().unwrap(), Received::Job(_)));
+}
+
+#[test]
+fn a_skip_in_a_failing_batch_splits_it_and_gives_no_good_record_up() {
+    for skipped in [0, 5] {
+        let world = World::new();
+        world.send("t", 0..8);
+        let (group, consumer) = world.member("g", &["t"]);
+        let pool = group.run_batches(consumer, PoolConfig::service(), |records: &[RecordRef<'_>]| {
+            if records.iter().any(|record| number(*record) == 5) { Err("bad row".into()) } else { Ok(()) }
+        });
+        let pool = pool.unwrap();
+        until(|| failing_offsets(&world) == [0]);
+        assert!(world.store.failing_records().unwrap()[0].cause.contains("batch"));
+        assert!(group.skip("t", 0, skipped).unwrap_err().to_string().contains("again"));
+        until(|| world.store.failing_records().unwrap().iter().any(|failing| failing.cause == "bad row"));
+        group.skip("t", 0, 5).unwrap();
+        assert!(pool.wait_caught_up(PATIENCE).unwrap());
+        assert_eq!((pool.progress().handled, world.numbers("g.dead")), (7, vec![5]));
+    }
+}
+
+#[test]
+fn a_skip_is_refused_if_the_pool_would_read_its_letter() {
+    let world = World::new();
+    world.send("t", [0]);
+    let group = world.store.group("g").from_beginning();
+    let mut consumer = group.consumer().unwrap();
+    consumer.subscribe_matching(|topic| topic == "t" || topic.starts_with("g.")).unwrap();
+    let _pool = group.run_with(consumer, PoolConfig::default(), |_| Err("no printer".into())).unwrap();
+    until(|| failing_offsets(&world) == [0]);
+    assert!(group.skip("t", 0, 0).unwrap_err().to_string().contains("its own dead-letter topic"));
+    assert!(world.store.topic("g.dead").is_err());
+}

@@ -496,3 +496,17 @@ fn a_key_with_a_hidden_hash_set_is_refused_and_a_list_or_a_value_is_not() {
     app.stream::<(), ()>("in").map_values(|(), ()| labelled::<HashSet<u8>>()).to("out");
     TestDriver::new(app).unwrap().push("in", (), (), 0).unwrap();
 }
+
+#[test]
+fn results_of_one_record_that_exceed_a_queue_end_the_application_with_the_remedy() -> logstead::Result<()> {
+    let store = logstead::Store::in_memory()?;
+    store.create_topic("in", logstead::TopicConfig::keep_all())?;
+    store.create_topic("out", logstead::TopicConfig::queue_for("workers", 64 << 10))?;
+    let app = Builder::new("app");
+    app.stream::<String, String>("in").flat_map_values(|_, _| vec!["x".repeat(1_000); 200]).to("out");
+    let running = app.start(&store)?;
+    send(&store, "in", &[("key", "value", 1)]);
+    let error = running.wait_caught_up(super::PATIENCE).unwrap_err();
+    assert!(error.to_string().contains("AppConfig::exactly_once(false)"), "{error}");
+    Ok(())
+}

@@ -5,9 +5,9 @@ use std::time::Duration;
 use logstead::encryption::{Key, SubjectKeys};
 use logstead::events::{Event, Events};
 use logstead::state::StateStorage;
-use logstead::stream::{AppConfig, Builder, RunningApp};
+use logstead::stream::{AppConfig, Builder, RunningApp, Tumbling};
 use logstead::testing::SimDisk;
-use logstead::{ErrorKind, Result, Store, TopicConfig};
+use logstead::{CleanupPolicy, ErrorKind, Result, Store, TopicConfig};
 
 use super::{DIR, caught_up, once, run, send, values};
 
@@ -106,6 +106,65 @@ fn a_table_that_cannot_be_built_again_loses_the_erased_keys_or_is_named() -> Res
     let error = store.erase_records("in", |record| record.key() == Some(b"6")).unwrap_err();
     assert!(error.to_string().contains("app-names-changelog"), "{error}");
     running.stop()
+}
+
+#[test]
+fn windows_that_an_erased_record_has_closed_are_not_emitted_again() -> Result<()> {
+    const MINUTE: i64 = 60_000;
+    for is_suppressed in [false, true] {
+        let store = store_with(&SimDisk::new(1), TopicConfig::keep_all())?;
+        let app = Builder::new("app");
+        let hours = app.stream::<String, String>("in").group_by_key().windowed_by(Tumbling::of_minutes(60));
+        let counts = if is_suppressed {
+            hours.count().named("counts").suppress_until_window_closes()
+        } else {
+            hours.emit_on_window_close().count().named("counts")
+        };
+        counts.to_stream().flatten().map(|window, count| (window.key.clone(), count.to_string())).to("out");
+        send(&store, "in", &[("8", "Bob", MINUTE), ("7", "Ada", 70 * MINUTE)]);
+        let running = run(app, &store, once());
+        assert_eq!(erase_7(&store)?, 1);
+        send(&store, "in", &[("9", "Eve", 80 * MINUTE)]);
+        caught_up(&running);
+        running.stop()?;
+        assert_eq!(Vec::from_iter(values(&store, "out").into_values()), [["1"]]);
+    }
+    Ok(())
+}
+
+#[test]
+fn an_application_that_erases_in_its_own_input_gets_past_the_request() -> Result<()> {
+    let store = store_with(&SimDisk::new(1), TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT))?;
+    store.create_topic("requests", TopicConfig::keep_all())?;
+    send(&store, "in", &NAMES);
+    let app = Builder::new("app");
+    app.table::<String, String>("in").named("names");
+    let erasing = store.clone();
+    app.stream::<String, String>("requests").for_each(move |_, _| {
+        erase_7(&erasing).unwrap();
+    });
+    let running = run(app, &store, once());
+    send(&store, "requests", &[("7", "erase", 2)]);
+    caught_up(&running);
+    assert_eq!(rows(&running, "names"), ["Bob"]);
+    running.stop()
+}
+
+#[test]
+fn the_tables_of_a_topic_that_was_created_again_are_named_and_keep_the_other_rows() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let store = store_with(&disk, TopicConfig::keep_all())?;
+    send(&store, "in", &NAMES);
+    start(&store, once()).stop()?;
+    store.delete_topic("in")?;
+    store.create_topic("in", TopicConfig::keep_all())?;
+    send(&store, "in", &[("9", "Eve", 2)]);
+    for key in ["7", "9"] {
+        let error = store.erase_records("in", |record| record.key() == Some(key.as_bytes())).unwrap_err();
+        assert!(error.to_string().contains("app-names-changelog"), "{error}");
+    }
+    assert!(files_with(&disk, "Bob").iter().any(|file| file.contains("app-names-")));
+    Ok(())
 }
 
 #[test]

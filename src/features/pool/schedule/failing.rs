@@ -1,5 +1,6 @@
 //! The records whose last attempt has failed, and their histories.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use super::Schedule;
@@ -18,6 +19,8 @@ const CAUSES_MAX: usize = 1_000;
 pub(in crate::features::pool) struct FailedAttempt {
     /// The offset in the record's own topic, also if it was sent back.
     pub(in crate::features::pool) offset: Offset,
+    /// If a batch has failed, so that the bad record is unknown: the offsets of its records from this queue.
+    pub(in crate::features::pool) batch: Option<RangeInclusive<Offset>>,
     pub(in crate::features::pool) attempts: u32,
     /// The time of the first failure.
     pub(in crate::features::pool) since: Duration,
@@ -43,13 +46,18 @@ impl Schedule {
             NextAction::Retry(_) | NextAction::Split(_) => &task.items,
             NextAction::Skip | NextAction::DeadLettered | NextAction::Stop(_) => return,
         };
-        let firsts = failed.chunk_by(|a, b| a.queue == b.queue).map(|items| &items[0]);
-        for item in firsts.filter(|item| self.partitions.contains_key(&item.queue.assignment)) {
+        let is_batch = failed.len() > 1;
+        let queues = failed.chunk_by(|a, b| a.queue == b.queue);
+        for items in queues.filter(|items| self.partitions.contains_key(&items[0].queue.assignment)) {
+            let item = &items[0];
+            let offsets = items.iter().map(|item| item.record.offset());
+            let ends = offsets.clone().min().zip(offsets.max()).filter(|_| is_batch);
             let earlier = self.failing.remove(&id_of(item));
             let has_cause =
                 self.failing.len() < CAUSES_MAX || earlier.as_ref().is_some_and(|it| it.cause.is_some());
             let failed = FailedAttempt {
                 offset: item.record.offset(),
+                batch: ends.map(|(first, last)| first..=last),
                 attempts: item.attempts,
                 since: earlier.map_or(now, |earlier| earlier.since),
                 lacks_key: self.config.lacks_key(item),

@@ -3,12 +3,14 @@
 //! Invariants:
 //! - A record gets into its queue only when the records of its key from before the growth are done. Until then it is
 //!   withheld, with those that follow it, and counts as buffered.
+//! - Records that were sent back to the old partition count as records from before the growth. They are never withheld.
 //! - A record waits only for records from before a growth that it follows. So no two wait for each other.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use super::{RecordQueue, Schedule};
+use crate::client::group::returns::has_source;
 use crate::features::pool::task::{Item, QueueId};
 use crate::topic::growth::History;
 use crate::{Offset, TopicPartition};
@@ -21,6 +23,8 @@ pub(super) struct MovedKeys {
     pub(super) withheld: HashMap<QueueId, VecDeque<Item>>,
     /// For partitions of other members: the offset below which the group has done all records.
     pub(super) done_elsewhere: BTreeMap<TopicPartition, Offset>,
+    /// The partitions of other members for which records were sent back and are not committed.
+    returns_elsewhere: BTreeSet<TopicPartition>,
 }
 
 impl MovedKeys {
@@ -48,9 +52,30 @@ impl Schedule {
         }
     }
 
-    /// Returns whether each partition of `topic` is done up to its offset in `ends`.
+    /// Returns whether each partition of `topic` is done up to its offset in `ends`, with what was sent back.
     fn is_done_up_to(&self, topic: &str, ends: &[Offset]) -> bool {
-        (0..).zip(ends).all(|(number, end)| self.done_in(&TopicPartition::new(topic, number)) >= *end)
+        (0..).zip(ends).all(|(number, end)| !self.has_undone(&TopicPartition::new(topic, number), *end))
+    }
+
+    /// Returns whether a partition may have unfinished records below `end`, or such that were sent back.
+    fn has_undone(&self, name: &TopicPartition, end: Offset) -> bool {
+        let mut unfinished = self.partitions.values().filter(|of| of.open > 0).map(|of| &of.name);
+        self.done_in(name) < end
+            || unfinished.any(|of| of.partition == name.partition && has_source(&of.topic, &name.topic))
+            || (!self.assigned.contains_key(name) && self.moved.returns_elsewhere.contains(name))
+    }
+
+    /// Returns whether another member may have a partition of `topic` from before its last growth.
+    pub(in crate::features::pool) fn lacks_old_partition(&self, topic: &str, history: &History) -> bool {
+        let last_growth = history.periods.iter().rev().find_map(|period| period.ends.as_ref());
+        let mut numbers = 0..last_growth.map_or(0, |ends| ends.len() as i32);
+        numbers.any(|number| !self.assigned.contains_key(&TopicPartition::new(topic, number)))
+    }
+
+    /// Sets the partitions of `topic` whose owners have not committed all records that were sent back.
+    pub(in crate::features::pool) fn set_returns_elsewhere(&mut self, topic: &str, numbers: &[i32]) {
+        self.moved.returns_elsewhere.retain(|name| *name.topic != *topic);
+        self.moved.returns_elsewhere.extend(numbers.iter().map(|number| TopicPartition::new(topic, *number)));
     }
 
     pub(in crate::features::pool) fn set_done_elsewhere(&mut self, name: TopicPartition, done: Offset) {
@@ -128,8 +153,8 @@ impl Schedule {
             // that check shows that none of them has this key.
             let is_key_done =
                 |&assignment: &u64| self.is_queue_done_up_to(QueueId { assignment, ..item.queue }, end);
-            let is_awaited = self.done_in(&old_partition) < end
-                && !self.assigned.get(&old_partition).is_some_and(is_key_done);
+            let is_awaited = !self.assigned.get(&old_partition).is_some_and(is_key_done)
+                && self.has_undone(&old_partition, end);
             is_awaited.then_some(old_partition)
         })
     }

@@ -26,7 +26,11 @@ use crate::{ErrorKind, Result, Store, Topic};
 
 /// The applications with tables that read one topic.
 #[derive(Default)]
-struct Readers(Mutex<Vec<Weak<AppContext>>>);
+struct Readers {
+    apps: Mutex<Vec<Weak<AppContext>>>,
+    #[cfg(feature = "events")]
+    last_erasure: Mutex<Option<of_records::LastErasure>>,
+}
 
 impl Attachment for Readers {}
 
@@ -43,7 +47,7 @@ pub(super) fn register(context: &Arc<AppContext>, plan: &Plan) -> Result<()> {
     let all = inputs.map(|(_, topic)| Readers::of(&context.store, topic.name()));
     let all = all.collect::<Result<Vec<_>>>()?;
     for readers in &all {
-        let mut apps = readers.0.lock();
+        let mut apps = readers.apps.lock();
         apps.retain(|app| app.strong_count() > 0 && app.as_ptr() != Arc::as_ptr(context));
         apps.push(Arc::downgrade(context));
     }
@@ -54,7 +58,7 @@ pub(super) fn register(context: &Arc<AppContext>, plan: &Plan) -> Result<()> {
 /// Ends the runs of the applications with tables that read `topic`, and lets none begin until `work` has returned.
 fn without_runs<T>(store: &Store, topic: &str, work: impl FnOnce() -> Result<T>) -> Result<T> {
     let readers = Readers::of(store, topic)?;
-    let listed = readers.0.lock();
+    let listed = readers.apps.lock();
     let mut apps = Vec::from_iter(listed.iter().filter_map(Weak::upgrade));
     // Erasures in other topics take the turns in the same order.
     apps.sort_by_key(Arc::as_ptr);
@@ -86,10 +90,20 @@ fn read_progress(store: &Store, app: &str) -> Result<Progress> {
     }
 }
 
+/// Returns whether it is unknown which records the rows include, because the group or an input was deleted.
+fn has_lost_offsets(store: &Store, app: &str, state: &StateDescription) -> bool {
+    let committed = store.group(app).committed().unwrap_or_default();
+    let is_committed = |topic: &str, number: i32| {
+        committed.iter().any(|(at, _)| *at.topic == *topic && at.partition == number)
+    };
+    state.sources.iter().any(|(topic, count)| numbers(*count).any(|number| !is_committed(topic, number)))
+}
+
 /// Returns whether the next run can compute the table again, however late it begins.
-fn can_be_built_again(store: &Store, state: &StateDescription) -> Result<bool> {
+fn can_be_built_again(store: &Store, app: &str, state: &StateDescription) -> Result<bool> {
     let keeps_all = |name: &String| store.topic(name).is_ok_and(|topic| topic.settings().has_no_retention());
-    Ok(state.sources.keys().all(keeps_all) && can_be_derived(store, state)?)
+    let has_all_input = state.sources.keys().all(keeps_all) && !has_lost_offsets(store, app, state);
+    Ok(has_all_input && can_be_derived(store, state)?)
 }
 
 fn delete_changelog(store: &Store, name: &str) -> Result<()> {
@@ -106,6 +120,34 @@ mod of_records {
 
     use super::*;
     use crate::Offset;
+    use crate::topic::internal::LogVersion;
+
+    /// While the topic loses no record after an erasure, a call that finds no record has nothing to take out of a
+    /// table. It must not end the runs: an application that erases would repeat that call for ever.
+    pub(super) struct LastErasure {
+        logs: Vec<(Offset, LogVersion)>,
+        /// The result of such a call.
+        remaining: Vec<String>,
+    }
+
+    /// The changelogs of the tables that are not built again.
+    #[derive(Default)]
+    struct Remaining {
+        /// These can have data of the erased records.
+        of_erased: Vec<String>,
+        /// These can have data of records that no search finds.
+        of_unfound: Vec<String>,
+    }
+
+    /// Returns the start and the version of each partition. One of them changes when records are removed.
+    fn logs_of(topic: &Topic) -> Result<Vec<(Offset, LogVersion)>> {
+        let mut logs = Vec::new();
+        for number in numbers(topic.partitions()) {
+            let partition = topic.raw_partition(number)?;
+            logs.push((partition.try_log_start_offset()?, partition.version()?));
+        }
+        Ok(logs)
+    }
 
     /// Takes the records at `offsets`, which are sorted and by partition, out of all tables, and then calls `erase`.
     /// Returns the changelogs of the tables that can still have their data.
@@ -122,16 +164,45 @@ mod of_records {
             has_lost_records |= partition.try_log_start_offset()? > 0
                 || topic.settings().get_cleanup_policy().compact && partition.was_rewritten()?;
         }
-        if !has_lost_records && offsets.iter().all(Vec::is_empty) {
-            return erase().map(|()| Vec::new());
+        let readers = Readers::of(store, topic.name())?;
+        if offsets.iter().all(Vec::is_empty) {
+            if !has_lost_records && !has_table_without_offsets(store, topic)? {
+                return erase().map(|()| Vec::new());
+            }
+            let logs = logs_of(topic)?;
+            let last = readers.last_erasure.lock();
+            let known = last.as_ref().filter(|last| last.logs == logs).map(|last| last.remaining.clone());
+            drop(last);
+            if let Some(remaining) = known {
+                return erase().map(|()| remaining);
+            }
         }
         without_runs(store, topic.name(), || {
-            let mut remaining = Vec::new();
+            let mut remaining = Remaining::default();
             for app in stored_apps(store) {
                 erase_in_app(store, &app, topic, offsets, has_lost_records, &mut remaining)?;
             }
-            erase().map(|()| remaining)
+            erase()?;
+            let last = logs_of(topic).ok().map(|logs| LastErasure { logs, remaining: remaining.of_unfound });
+            *readers.last_erasure.lock() = last;
+            Ok(remaining.of_erased)
         })
+    }
+
+    /// Returns whether a table can have rows from an earlier topic with the name of `topic`.
+    fn has_table_without_offsets(store: &Store, topic: &Topic) -> Result<bool> {
+        for app in stored_apps(store) {
+            let states = match read_progress(store, &app) {
+                // The damage of another application must not stop every erasure.
+                Err(error) if !error.is_passing() => continue,
+                progress => progress?.description.unwrap_or_default().states,
+            };
+            let mut of_topic = states.iter().filter(|state| state.sources.contains_key(topic.name()));
+            if of_topic.any(|state| has_lost_offsets(store, &app, state)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     fn erase_in_app(
@@ -140,7 +211,7 @@ mod of_records {
         topic: &Topic,
         offsets: &[Vec<Offset>],
         has_lost_records: bool,
-        remaining: &mut Vec<String>,
+        remaining: &mut Remaining,
     ) -> Result<()> {
         // If the offsets are unknown, the application can have processed all records.
         let mut committed = store.group(app).committed().unwrap_or_default();
@@ -163,13 +234,24 @@ mod of_records {
         let has_processed = processed.iter().any(|offsets| !offsets.is_empty());
         for state in description.states.iter().filter(|state| state.sources.contains_key(topic.name())) {
             let Some(changelog) = store.find_topic(&changelog_name(app, &state.name))? else { continue };
-            if can_be_built_again(store, state)? {
+            if can_be_built_again(store, app, state)? {
                 delete_changelog(store, changelog.name())?;
-            } else if (has_processed || has_lost_records) && has_rows(&changelog)? {
-                let has_known_keys = has_processed && state.derived == progress::Derived::FromLastRecords;
-                if !has_known_keys || !erase_rows(topic, &processed, offsets, &changelog)? {
-                    remaining.push(changelog.name().to_owned());
-                }
+                continue;
+            }
+            let lacks_offsets = has_lost_offsets(store, app, state);
+            let has_unfound = has_lost_records || lacks_offsets;
+            if !(has_processed || has_unfound) || !has_rows(&changelog)? {
+                continue;
+            }
+            let has_known_keys = has_processed && state.derived == progress::Derived::FromLastRecords;
+            let are_erased = has_known_keys && erase_rows(topic, &processed, offsets, &changelog)?;
+            // Without offsets, any row can be from a record that the search has not seen.
+            let is_clean = if lacks_offsets { !has_rows(&changelog)? } else { are_erased };
+            if !is_clean {
+                remaining.of_erased.push(changelog.name().to_owned());
+            }
+            if !is_clean || has_unfound && has_rows(&changelog)? {
+                remaining.of_unfound.push(changelog.name().to_owned());
             }
         }
         Ok(())
@@ -251,7 +333,7 @@ pub(crate) fn remove_forgotten(store: &Store, deletions: u64) -> Result<Vec<Stri
             let is_outdated = of_tasks.any(|meta| meta.is_hashed && meta.key_deletions != deletions);
             let changelog = store.find_topic(&changelog_name(&app, &state.name))?.filter(|_| is_outdated);
             let (Some(changelog), Some(source)) = (changelog, state.sources.keys().next()) else { continue };
-            if can_be_built_again(store, &state)? {
+            if can_be_built_again(store, &app, &state)? {
                 without_runs(store, source, || delete_changelog(store, changelog.name()))?;
                 store.remove_deleted_topics()?;
             } else if has_rows(&changelog)? {

@@ -13,9 +13,10 @@ use super::context::AppContext;
 use super::engine::Engine;
 use super::inputs::Inputs;
 use super::plan::Plan;
+use super::progress::metadata_key;
 use super::resume::{Resume, RowSource, steps_before};
 use super::routes::Routes;
-use super::states::States;
+use super::states::{RestoredState, States};
 use super::unit::Unit;
 use crate::features::handlers::Stoppable;
 use crate::features::stream::fault::StepResult;
@@ -117,6 +118,22 @@ fn fill_all(
     }
     // The corrections can have produced partial counts again.
     engine.release()?;
+    // The records that had moved the stream times can be erased. The copies that hold results back are closed too,
+    // because the new states must get what these have emitted.
+    if row_source == RowSource::Rebuilt {
+        let mut continued = Vec::from_iter((0..resume.starts.len()).map(StateId).filter(|id| {
+            let state = &topology.states[id.0];
+            let holds_input = state.close.is_some() && upstream_steps.contains(&state.step);
+            resume.keeps_clock[id.0] && (is_new(id) || holds_input)
+        }));
+        continued.sort_by_key(|id| topology.states[id.0].step);
+        for id in continued {
+            for entry in &states.entries[id.0] {
+                reach_stored_clock(context, plan, resume, entry, &mut engine)?;
+            }
+            engine.release()?;
+        }
+    }
     // The run continues with the stream times that the new states have reached.
     for entry in states.entries.iter_mut().flatten().filter(|entry| is_new(&entry.id)) {
         entry.clock = *engine.task(entry.part, entry.changelog.number()).clock(entry.id);
@@ -125,4 +142,28 @@ fn fill_all(
     // their hash.
     states.has_strays = (0..plan.parts.len()).map(|part| engine.router.has_strays(part)).collect();
     Ok(!context.is_stopping() && !inputs.are_outdated)
+}
+
+/// Closes the windows that the state had closed at the last commit, so that the run does not emit them again.
+fn reach_stored_clock(
+    context: &AppContext,
+    plan: &Plan,
+    resume: &Resume,
+    entry: &RestoredState,
+    engine: &mut Engine<'_>,
+) -> StepResult {
+    let partition = entry.changelog.number();
+    let key = metadata_key(&plan.topology.states[entry.id.0].name, partition);
+    let Some(stored) = resume.metadata.get(&key).map(|meta| meta.clock) else { return Ok(()) };
+    let task = engine.task(entry.part, partition);
+    let clock = task.clock(entry.id);
+    clock.closed_to = clock.closed_to.max(stored.closed_to);
+    if clock.now < stored.now {
+        task.bound = context.config.time_bound(context.clock.now_ms());
+        plan.topology.catch_up(task, entry.id, stored.now)?;
+        engine.process_pending()?;
+    }
+    let clock = engine.task(entry.part, partition).clock(entry.id);
+    clock.emitted_to = clock.emitted_to.max(stored.emitted_to);
+    Ok(())
 }
