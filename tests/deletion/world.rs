@@ -136,6 +136,10 @@ impl World {
     }
 
     pub(crate) fn events(&self) -> Result<Events> {
+        // A kill can have come between the deletion of the topic and its creation.
+        if self.store.topic(TOPIC).is_err() {
+            self.create_topic()?;
+        }
         Events::open(&self.store, TOPIC)
     }
 
