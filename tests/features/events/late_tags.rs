@@ -178,6 +178,14 @@ fn a_rule_and_an_erasure_by_an_old_tag_stop_at_the_converted_event_of_a_newer_re
 }
 
 #[test]
+fn an_erasure_by_a_tag_stops_at_a_newer_event_whose_data_does_not_fit() -> Result<()> {
+    let events = Events::open(&Store::in_memory()?, "library")?.with_type::<Loan>();
+    events.append("book-1", 0, [Event::new("Lent", r#"{"member":7}"#).header("logstead-needs", "1 Lent")])?;
+    assert!(events.erase_tagged(["ada"]).unwrap_err().to_string().contains("newer release"));
+    Ok(())
+}
+
+#[test]
 fn a_reader_that_has_missed_a_new_tag_gets_an_error_when_the_type_is_registered() -> Result<()> {
     let events = library(&Store::in_memory()?)?;
     let found = events.read(&Query::tags(["ada"]), ..)?.next().unwrap()?;

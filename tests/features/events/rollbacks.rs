@@ -101,6 +101,14 @@ fn a_step_counts_if_it_changes_a_null_in_an_untagged_variant() -> Result<()> {
 }
 
 #[test]
+fn a_converted_event_is_refused_under_a_name_that_a_newer_release_has_taken_back() -> Result<()> {
+    let events = Events::open(&Store::in_memory()?, "library")?;
+    events.append("book-1", 0, [Event::new("Returned", "").header("logstead-needs", "2 Returned")])?;
+    assert_says(events.get(0)?.unwrap().decode::<New>(), "after a step");
+    Ok(())
+}
+
+#[test]
 fn an_older_manager_stops_at_a_renamed_event_and_is_listed() -> Result<()> {
     let store = Store::in_memory()?;
     let events = after_rollback(&store)?;
@@ -212,6 +220,8 @@ fn a_name_has_one_query_until_its_position_is_set() -> Result<()> {
     assert!(is_taken(events.process_manager("mail", Query::kinds(["Late"]), |_, _| Ok(())).catch_up()));
     assert!(is_taken(store.group("mail").consume(["library"])));
     assert!(is_taken(store.group("mail").consumer()?.subscribe_matching(|_| true)));
+    Events::open(&store, "another")?.set_subscription_position("mail", None)?;
+    assert!(is_taken(subscribe(&["Late"])));
     subscribe(&["Lent", "Late"])?;
     subscribe(&["Late"])?;
     events.set_subscription_position("mail", None)?;

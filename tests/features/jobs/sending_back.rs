@@ -396,11 +396,29 @@ fn a_record_comes_back_after_its_original_has_expired_unless_its_key_has_a_newer
         }
         world.store.delete_records("t", 0, 2).unwrap();
         world.send("t", [1]);
-        assert_eq!(send_back(&world).sent, if expires_first { 2 } else { 0 });
+        assert_eq!(send_back(&world).sent, if expires_first { 1 } else { 0 });
         let mut offsets = world.take("g", |record| record.offset());
         offsets.sort();
-        assert_eq!(offsets, [0, 2, 3]);
+        // A tombstone can have expired after the first record, so its letter stays.
+        assert_eq!(offsets, if expires_first { &[2, 3][..] } else { &[0, 2, 3] });
     }
+}
+
+#[test]
+fn a_letter_replaces_no_value_of_a_compacted_topic_that_was_created_again() {
+    let world = World::new();
+    let config = || TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
+    let send = |timestamp_ms| {
+        let record = Record::to("t").key("a").value("v").timestamp_ms(timestamp_ms);
+        world.store.producer().unwrap().send_all([record]).unwrap();
+    };
+    world.store.update_topic("t", config()).unwrap();
+    send(1);
+    fail_all(&world, "g");
+    world.store.delete_topic("t").unwrap();
+    world.store.create_topic("t", config()).unwrap();
+    send(2);
+    assert_eq!(send_back(&world).sent, 0);
 }
 
 #[test]
