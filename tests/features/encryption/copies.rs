@@ -106,7 +106,8 @@ fn what_producers_and_transactions_hold_is_erased_and_forgotten_too() -> Result<
 fn guest_list(events: &Events) -> Result<View> {
     events.view("guests", Query::all(), |event, rows| {
         let earlier = rows.get("all")?.unwrap_or_default().to_vec();
-        Ok(rows.put("all", [&earlier[..], event.data()].concat()))
+        rows.put("all", [&earlier[..], event.data()].concat());
+        Ok(())
     })
 }
 
@@ -143,7 +144,10 @@ const FORGOTTEN: usize = 60;
 fn customers(events: &Events) -> Result<(View, Vec<String>)> {
     let names = Vec::from_iter((0..CUSTOMERS).map(|number| format!("customer-{number:03}")));
     events.commit(names.iter().fold(Append::new(), |all, name| all.to(name, 0, [Event::new("came", "")])))?;
-    let view = events.view("all", Query::all(), |event, rows| Ok(rows.put(event.stream(), "row")))?;
+    let view = events.view("all", Query::all(), |event, rows| {
+        rows.put(event.stream(), "row");
+        Ok(())
+    })?;
     view.update().map(|()| (view, names))
 }
 

@@ -329,7 +329,8 @@ impl Shop {
     pub(super) fn update_unread_view(&self) -> Result<()> {
         let view = self.events.view("unread", Query::kinds(["Moved"]), |event, rows| {
             let earlier = rows.get(MIXED)?.unwrap_or_default().to_vec();
-            Ok(rows.put(MIXED, [&earlier[..], event.data()].concat()))
+            rows.put(MIXED, [&earlier[..], event.data()].concat());
+            Ok(())
         });
         view?.update()
     }

@@ -96,7 +96,10 @@ fn the_name_of_a_stream_goes_with_its_last_event_also_after_an_earlier_erasure()
 fn a_value_is_claimed_again_only_after_its_erased_holder_has_left_the_views() -> Result<()> {
     let disk = SimDisk::new(1);
     let events = Events::open(&Store::options().disk(&disk).open("/data")?, "club")?;
-    let view = events.view("members", Query::all(), |event, rows| Ok(rows.put(event.stream(), "")))?;
+    let view = events.view("members", Query::all(), |event, rows| {
+        rows.put(event.stream(), "");
+        Ok(())
+    })?;
     let members = events.aggregates::<Addresses>();
     let join =
         move |member: &str| members.command(member).claim("email", "a@b".to_owned()).execute(moved("here"));
@@ -126,8 +129,12 @@ fn a_value_is_claimed_again_only_after_its_erased_holder_has_left_the_views() ->
 fn a_read_only_store_that_reads_a_view_all_the_time_loses_an_erased_row() -> Result<()> {
     let disk = SimDisk::new(1);
     let (_store, events) = open_manual(&disk);
-    let guests =
-        |events: &Events| events.view("guests", Query::all(), |event, rows| Ok(rows.put(event.stream(), "")));
+    let guests = |events: &Events| {
+        events.view("guests", Query::all(), |event, rows| {
+            rows.put(event.stream(), "");
+            Ok(())
+        })
+    };
     for guest in ["ada", "bob", "eve"] {
         events.append(guest, Expected::Any, [Event::new("came", "")])?;
     }

@@ -14,10 +14,12 @@ use parking_lot::Mutex;
 
 use super::context::AppContext;
 use super::plan::Plan;
-use super::progress::{self, Progress, StateDescription, metadata_key};
+use super::progress::{self, Progress, StateDescription};
 use super::resume::{Resume, RowSource, can_be_derived};
 use super::states::States;
-use super::topics::{changelog_name, numbers};
+#[cfg(any(feature = "events", feature = "encryption"))]
+use super::topics::changelog_name;
+use super::topics::numbers;
 use crate::base::types::TopicRole;
 use crate::features::handlers::Stoppable;
 use crate::features::stream::fault::StepResult;
@@ -328,8 +330,8 @@ pub(crate) fn remove_forgotten(store: &Store, deletions: u64) -> Result<Vec<Stri
     for app in stored_apps(store) {
         let Progress { description, metadata, .. } = read_progress(store, &app)?;
         for state in description.unwrap_or_default().states {
-            let mut of_tasks =
-                numbers(state.partitions).filter_map(|task| metadata.get(&metadata_key(&state.name, task)));
+            let mut of_tasks = numbers(state.partitions)
+                .filter_map(|task| metadata.get(&progress::metadata_key(&state.name, task)));
             let is_outdated = of_tasks.any(|meta| meta.is_hashed && meta.key_deletions != deletions);
             let changelog = store.find_topic(&changelog_name(&app, &state.name))?.filter(|_| is_outdated);
             let (Some(changelog), Some(source)) = (changelog, state.sources.keys().next()) else { continue };
