@@ -25,7 +25,8 @@ pub(super) fn numbered(config: TopicConfig, number: TopicNumber) -> TopicConfig 
 
 fn add_ballast(store: &Store, free_bytes: u64) -> logstead::Result<()> {
     const VALUE: &[u8] = &[0; 4_000];
-    let ballast = store.open_topic(BALLAST, TopicConfig::keep_all().segment_bytes(5_000))?.partition(0)?;
+    let ballast =
+        store.open_topic(BALLAST, TopicConfig::keep_all().segment_bytes(5_000).plain())?.partition(0)?;
     while store.used_bytes()? + free_bytes < MAX_STORE_BYTES {
         ballast.append([Record::without_topic().value(VALUE)], None, Acks::Leader)?;
     }

@@ -90,7 +90,7 @@ impl Plan {
     /// Adds the settings that all topics of the run share.
     pub(super) fn topic(&self, config: TopicConfig) -> TopicConfig {
         let config = config.segment_bytes(self.segment_bytes).index_interval_bytes(self.index_interval_bytes);
-        if self.is_encrypted { config.encrypted() } else { config }
+        if self.is_encrypted { config.encrypted() } else { config.plain() }
     }
 }
 
