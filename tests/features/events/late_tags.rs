@@ -166,6 +166,27 @@ fn an_aggregate_that_is_registered_late_takes_its_events_back() -> Result<()> {
 }
 
 #[test]
+fn an_erasure_by_a_tag_keeps_an_event_that_only_one_of_two_types_can_read() -> Result<()> {
+    #[derive(Serialize, Deserialize)]
+    enum Tool {
+        Lent { person: String },
+    }
+    impl EventType for Tool {
+        const UPGRADES: &[logstead::events::Upgrade] = &[|_, data| data["person"] = data["member"].take()];
+        fn tags(&self) -> Vec<String> {
+            let Tool::Lent { person } = self;
+            vec![format!("person:{person}")]
+        }
+    }
+    let events = Events::open(&Store::in_memory()?, "library")?.with_type::<Loan>().with_type::<Tool>();
+    events.append("book-1", 0, [Event::encode(&lent("ada"))])?;
+    events.append("tool-1", 0, [Event::encode(&Tool::Lent { person: "bob".into() })])?;
+    events.erase_tagged(["nobody"])?;
+    assert_eq!(positions(&events, &Query::all())?, [0, 1]);
+    Ok(())
+}
+
+#[test]
 fn a_rule_and_an_erasure_by_an_old_tag_stop_at_the_converted_event_of_a_newer_release() -> Result<()> {
     let events = Events::open(&Store::in_memory()?, "library")?;
     events.append("book-1", 0, [untagged("ada").tag("person:ada").header("logstead-needs", "1 Lent")])?;

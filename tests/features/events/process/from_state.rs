@@ -447,3 +447,32 @@ fn a_new_manager_can_skip_the_history_but_not_its_own_backlog() {
     assert_eq!(shop.manager().skip_history().catch_up().unwrap(), 1);
     assert_eq!([shop.kinds("order-1").len(), shop.kinds("order-2").len()], [1, 2]);
 }
+
+#[test]
+fn a_manager_that_skips_the_history_does_not_take_the_name_of_a_subscription() {
+    let shop = Shop::new();
+    shop.place("order-1");
+    drop(shop.events.subscribe("mail", Query::kinds(["Paid"])).unwrap());
+    let manager = shop.events.process_manager("mail", Query::kinds(["Other"]), |_, _| Ok(())).skip_history();
+    assert!(manager.catch_up().unwrap_err().to_string().contains("choose another name"));
+}
+
+#[test]
+fn a_release_with_a_narrower_query_drops_the_deadlines_of_other_streams_until_its_rollback() {
+    for narrow in [Query::stream_prefix("alarm-n"), Query::kinds(["Named"])] {
+        let shop = Shop::new();
+        let run = |query: Query| {
+            let next = |alarm: &Alarm| Some((alarm.due_ms?, Change::Rang));
+            settle(shop.events.aggregates().deadlines(NAME, query, next).unwrap());
+            // As after a restart, the name is free for another query.
+            shop.events.set_subscription_position(NAME, shop.events.last_position().unwrap()).unwrap();
+            [shop.rings("alarm-named"), shop.rings("alarm-other")]
+        };
+        shop.change("alarm-named", [Change::Named("early".into()), Change::Set(minute(1))]);
+        shop.change("alarm-other", [Change::Set(minute(1))]);
+        assert_eq!(run(Query::all()), [0, 0]);
+        shop.clock.advance(MINUTE);
+        assert_eq!(run(narrow), [1, 0]);
+        assert_eq!(run(Query::all()), [1, 1]);
+    }
+}
