@@ -4,14 +4,18 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use super::context::PoolContext;
+use super::dead_letters::owner_of;
 use super::history::failing_in;
 use super::outcome::NextAction;
 use super::task::Task;
 use super::worker;
 use crate::base::sync::callback;
-use crate::client::group::returns::{has_group, has_source, is_returns};
+use crate::client::group::returns::{has_source, is_returns};
 use crate::features::handlers::{DeadLetters, HandlerError, Stoppable};
 use crate::{ErrorKind, Group, Offset, Result, Store, TopicPartition};
+
+/// The name of a return topic has only a hash of its group.
+const NO_GROUP_YET: &str = "(a group that has not run yet)";
 
 const IN_BATCH: &str = "a batch with this record fails, and a skip splits it to find the bad one";
 
@@ -64,9 +68,7 @@ impl Store {
             }
         }
         for returns in self.topics().iter().filter(|topic| is_returns(topic.name())) {
-            let config = returns.settings();
-            let mut names = config.get_hold_for().iter().chain(&groups);
-            let Some(group) = names.find(|group| has_group(returns.name(), group)) else { continue };
+            let group = &owner_of(returns, &groups).unwrap_or_else(|| NO_GROUP_YET.to_owned());
             let partitions = self.group(group).lag_of([returns.name()])?.partitions;
             for waiting in partitions.into_iter().filter(|waiting| waiting.lag > 0 && waiting.owner.is_none())
             {

@@ -95,6 +95,42 @@ fn a_renamed_group_gets_the_letters_that_are_sent_to_it_and_those_that_nobody_ha
 }
 
 #[test]
+fn a_returned_record_that_its_group_has_handled_is_not_passed_on() {
+    let world = World::new();
+    world.send("t", [1, 2]);
+    fail_all(&world, "billing");
+    assert_eq!(send_back(&world).sent, 2);
+    let returns = return_topics(&world).remove(0);
+    world.store.group("billing").commit_offsets([(returns.as_str(), 0, 1)]).unwrap();
+    world.store.group("invoices").commit_offsets([("t", 0, 2)]).unwrap();
+    assert_eq!(world.store.dead_letters(&returns).unwrap().to_group("invoices").send_back().unwrap().sent, 1);
+    assert_eq!(world.take("invoices", number), [2]);
+}
+
+#[test]
+fn letters_for_a_group_that_has_not_run_are_listed_and_count_in_its_lag() {
+    let world = World::new();
+    world.send("t", [1]);
+    fail_all(&world, "billing");
+    assert_eq!(world.store.dead_letters("dead").unwrap().to_group("billing:v2").send_back().unwrap().sent, 1);
+    assert_eq!(world.store.failing_records().unwrap().len(), 1);
+    assert_eq!(world.store.group("billing:v2").lag().unwrap().total, 1);
+}
+
+#[test]
+fn an_old_value_does_not_come_back_if_its_topic_becomes_compacted_while_it_waits() {
+    let world = World::new();
+    let producer = world.store.producer().unwrap();
+    producer.send_all([Record::to("t").key("a").value("1")]).unwrap();
+    fail_all(&world, "g");
+    producer.send_all([Record::to("t").key("a").value("2")]).unwrap();
+    assert_eq!(catch_up(&world, "g"), 1);
+    assert_eq!(send_back(&world).sent, 1);
+    world.store.update_topic("t", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+    assert_eq!(catch_up(&world, "g"), 0);
+}
+
+#[test]
 fn returned_records_count_as_lag_and_take_no_space_when_they_are_done() {
     let world = World::new();
     world.send("t", [1, 2]);
