@@ -128,6 +128,7 @@ const BUSY: &[Cell] = &[Ratio("SQLite"), Ratio("tephra"), Ratio("umadb-core"), R
 const STREAMS: &[Cell] = &[Ratio("Kafka Streams"), Ratio("by hand")];
 const COMMITS: &[Cell] =
     &[Ratio("SQLite"), Ratio("fjall"), Ratio("raft-engine"), Ratio("logstead-no-journal")];
+const PIPELINE: &[Cell] = &[Ratio("SQLite"), Ratio("fjall"), Ratio("raft-engine"), Ratio("Kafka")];
 const JOURNAL: &[Cell] = &[Ratio("logstead-no-journal")];
 const DELAYS: &[Cell] = &[Value("SQLite"), Value("fjall"), Value(PLAIN_FILE)];
 
@@ -146,6 +147,7 @@ const fn read(what: &'static str, figure: &'static str) -> Row {
 }
 
 // The rows that the summary or the chart has too.
+pub const MAIN_JOB: Row = row("the main job: send, sync, poll and commit", "pipeline-100", "/s", PIPELINE);
 pub const SEND: Row =
     buffered("a loop of `Producer::send` for 100 records, into process memory", "append-100");
 pub const SENT_TOGETHER: Row =
@@ -163,6 +165,7 @@ const OPEN: Row = row("`Store::open` of 64 MB", "open-closed", "ms", LOGS);
 pub const WORST_LOSS: Row = row("the same after a kill", "open-killed", "ms", LOGS);
 
 pub const SUMMARY: &[Row] = &[
+    MAIN_JOB,
     SEND,
     SENT_TOGETHER,
     APPEND,
@@ -179,6 +182,13 @@ pub const SUMMARY: &[Row] = &[
 
 #[rustfmt::skip]
 pub const TABLES: &[Table] = &[
+    Table { name: "pipeline", headings: &["SQLite", "fjall", "raft-engine", "a Kafka broker"], rows: &[
+        MAIN_JOB,
+        row("the same, 16 partitions", "pipeline-16", "/s", PIPELINE),
+        row("1 KiB, 1 partition", "pipeline-1024", "/s", PIPELINE),
+        row("10 GB of 100 bytes, with retention", "pipeline-long", "/s", PIPELINE),
+        row("its slowest second", "pipeline-slowest", "/s", PIPELINE),
+    ] },
     Table { name: "logs", headings: &["best peer", "second", "SQLite", "plain file"], rows: &[
         SEND,
         buffered("the same, 1 KiB", "append-1024"),

@@ -10,6 +10,7 @@ mod delay;
 mod events;
 mod journal;
 mod nexmark;
+mod pipeline;
 mod replay;
 mod transactions;
 mod views;
@@ -24,6 +25,8 @@ use rusqlite::Connection;
 use crate::step::{Group, rate_of};
 
 pub const GROUPS: &[Group] = &[
+    pipeline::GROUP,
+    pipeline::LONG,
     cold::GROUP,
     aborts::GROUP,
     delay::GROUP,

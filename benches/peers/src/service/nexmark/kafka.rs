@@ -26,7 +26,8 @@ pub fn run(dir: &Path, input: &Topic, queries: &[&str]) -> Output {
     });
     events.flush().unwrap();
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("kafka-streams/run");
-    let status = Command::new(script).arg(tools().unwrap()).arg(dir).args(queries).status().unwrap();
+    let status =
+        Command::new(script).arg(tools().unwrap()).arg("Nexmark").arg(dir).args(queries).status().unwrap();
     assert!(status.success(), "kafka-streams/run has failed");
     Output(dir.to_owned())
 }

@@ -3,7 +3,7 @@
 //! Each side reads a topic and writes its results to another one. They must equal those of the loop by hand.
 
 mod by_hand;
-mod kafka;
+pub(super) mod kafka;
 mod topologies;
 
 use std::collections::BTreeMap;
