@@ -9,6 +9,7 @@
 use std::path::Path;
 use std::str::Lines;
 
+use super::atomic::replace_name;
 use super::{Storage, read_small, replace};
 use crate::base::error::{Error, Result};
 
@@ -42,6 +43,11 @@ impl TextFile {
     /// Replaces the file in a directory durably.
     pub(crate) fn write(self, storage: &dyn Storage, dir: &Path, lines: &str) -> Result<()> {
         replace(storage, &dir.join(self.0), &self.encode(lines))
+    }
+
+    /// Like [`TextFile::write`], but the new content is durable only after a sync of the directory.
+    pub(crate) fn write_before_sync(self, storage: &dyn Storage, dir: &Path, lines: &str) -> Result<()> {
+        replace_name(storage, &dir.join(self.0), &self.encode(lines))
     }
 
     /// Reads the file in a directory. Returns `None` if it does not exist, and an error if `parse` returns `None`.

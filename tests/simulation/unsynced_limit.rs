@@ -6,12 +6,13 @@ use std::thread;
 use std::time::Duration;
 
 use logstead::admin::{Maintenance, RecoveryEvent};
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
 use logstead::{Acks, Durability, ErrorKind, Partition, ProducerConfig, Record, Store, Topic, TopicConfig};
 
 use crate::common::{crash_disk, seed};
 
-/// Twice the amount at which a sync starts, and two batches of the largest size.
+/// Twice the amount at which a writer syncs, and two batches of the largest size.
 const WINDOW: u64 = 2 * (8 << 20) + 2 * 1_048_588;
 
 /// Each writer sends about this many bytes, in records of this size.
@@ -173,4 +174,20 @@ fn pages_that_a_power_cut_takes_from_a_page_cache_topic_are_no_damage() {
         let report = options(&disk.crash(cut)).verify("/data").unwrap();
         assert!(report.is_sound(), "cut {cut}: {report}");
     }
+}
+
+#[test]
+fn maintenance_syncs_long_before_a_writer_has_to() {
+    let options =
+        Store::options().maintenance(Maintenance::Manual).clock(ManualClock::new(1_800_000_000_000));
+    let store = options.disk(&SimDisk::new(1)).open("/s").unwrap();
+    let partition = store.create_topic("t", TopicConfig::default()).unwrap().partition(0).unwrap();
+    let value = vec![7; 800_000];
+    let committed_after_append = [(); 3].map(|()| {
+        partition.append([Record::without_topic().value(&value)], None, Acks::Leader).unwrap();
+        let by_writer = partition.try_high_watermark().unwrap();
+        store.maintain().unwrap();
+        (by_writer, partition.try_high_watermark().unwrap())
+    });
+    assert_eq!(committed_after_append, [(0, 0), (0, 0), (0, 3)]);
 }

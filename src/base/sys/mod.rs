@@ -21,6 +21,7 @@ mod missing;
 pub(crate) mod transfer;
 #[cfg(unix)]
 mod unix;
+mod wall_clock;
 #[cfg(windows)]
 mod windows;
 
@@ -34,20 +35,12 @@ use windows as system;
 pub(crate) use mapped_vec::MappedVec;
 pub(crate) use system::host::{open_files_max, with_signals_blocked};
 pub(crate) use system::{Notifier, Scatter, WipedPage, access, code, fs, lock, monotonic, since_boot};
+pub(crate) use wall_clock::now_ms;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::base::sync::RwLock;
-
-/// Returns the wall-clock time in milliseconds since 1970. A coarse clock would be faster, but a record could then be
-/// older than a time that the program has read before it sent the record.
-#[inline]
-pub(crate) fn now_ms() -> i64 {
-    let ms = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or_else(|before| -ms(before.duration()), ms)
-}
 
 /// Whether the system refuses to delete, replace or truncate files that are in use, and reserves names for devices.
 pub(crate) const HAS_WINDOWS_RULES: bool = cfg!(windows);

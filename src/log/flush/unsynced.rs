@@ -54,6 +54,10 @@ const SEALED_MAX: usize = 32;
 /// their syncs, and the list is not searched for each one.
 const SYNCED_PART: usize = 16;
 
+/// A background sync begins when `flush_bytes` divided by this are unsynced. So the device works while a writer goes
+/// on, and the writer seldom reaches the limit, at which it stops for a whole sync.
+const EARLY_PART: u64 = 4;
+
 /// The value of `since_ms` while no write waits for a background sync.
 const NO_WRITE: u64 = 0;
 
@@ -279,12 +283,12 @@ impl Log {
     }
 
     /// The background form of [`Log::bound_unsynced`], for an append whose caller does not wait for the commit and may
-    /// hold a lock of its own. Requests a sync if too much is unsynced. It blocks only if too many files would stay
-    /// open.
+    /// hold a lock of its own. Requests a sync if much is unsynced. It blocks only if too many files would stay open.
     pub(crate) fn ask_to_bound_unsynced(self: &Arc<Self>) -> Result<()> {
         let unsynced = &self.flush.unsynced;
-        if unsynced.sealed_len() > SEALED_MAX / 2 || unsynced.bytes() > self.settings.flush_bytes() {
-            self.ask_for_sync();
+        let early_bytes = self.settings.flush_bytes() / EARLY_PART;
+        if unsynced.sealed_len() > SEALED_MAX / 2 || unsynced.bytes() > early_bytes {
+            self.ask_for_sync_once();
         }
         self.env.bound_dirty();
         Ok(())
@@ -297,8 +301,7 @@ impl Log {
         if !callback::is_inside() && self.flush.unsynced.bytes() > self.settings.flush_bytes() {
             self.wait_committed(self.log_end(), None)?;
         }
-        self.env.bound_dirty();
-        Ok(())
+        self.ask_to_bound_unsynced()
     }
 }
 

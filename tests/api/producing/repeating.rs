@@ -114,3 +114,19 @@ fn a_transaction_that_cannot_be_noted_for_last_offset_is_aborted_and_the_next_on
     commit(&producer).unwrap();
     assert!(is_unknown(&open(&after_power_cut(&disk))));
 }
+
+#[test]
+fn each_receipt_of_send_all_has_the_offset_and_the_time_of_its_own_record() {
+    const TIMES: [i64; 4] = [5, 7, 1 << 40, 6];
+    for (acks, offsets) in [(logstead::Acks::All, [1, 2, 3, 4]), (logstead::Acks::None, [-1; 4])] {
+        let store = Store::in_memory().unwrap();
+        store.create_topic("t", TopicConfig::keep_all()).unwrap();
+        let config = ProducerConfig::default().acks(acks).linger(std::time::Duration::from_secs(60));
+        let producer = store.producer_with(config).unwrap();
+        // The records of the call do not begin their batch.
+        producer.send(Record::to("t").timestamp_ms(1)).unwrap();
+        let receipts = producer.send_all(TIMES.map(|time| Record::to("t").timestamp_ms(time))).unwrap();
+        assert_eq!(Vec::from_iter(receipts.iter().map(|receipt| receipt.offset)), offsets);
+        assert_eq!(Vec::from_iter(receipts.iter().map(|receipt| receipt.timestamp_ms)), TIMES);
+    }
+}

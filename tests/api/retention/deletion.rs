@@ -1031,6 +1031,18 @@ fn a_file_that_cannot_be_deleted_blocks_nothing_and_is_retried() {
 }
 
 #[test]
+fn a_deletion_inside_a_segment_syncs_two_files_and_their_directory() {
+    let bench = Bench::by_interval();
+    let topic = bench.topic(TopicConfig::default());
+    append(&topic, 4, NOW);
+    bench.store.delete_records("t", 0, 1).unwrap();
+    let before = bench.disk.counts();
+    bench.store.delete_records("t", 0, 2).unwrap();
+    let after = bench.disk.counts();
+    assert_eq!((after.syncs - before.syncs, after.dir_syncs - before.dir_syncs), (2, 1));
+}
+
+#[test]
 fn a_start_that_could_not_be_synced_is_not_used() {
     for (op, nth) in
         [(FaultOp::Rename, 1), (FaultOp::Rename, 2), (FaultOp::Create, 1), (FaultOp::SyncData, 2)]
