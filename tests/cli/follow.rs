@@ -175,13 +175,13 @@ fn an_invalid_line_stops_the_command_until_it_is_told_to_go_on() {
     let shell = with_log("");
     append(&shell, "app.log", b"a\n\xff\nb\n");
     for _ in 0..2 {
-        assert_has(&shell.bad(1, &words(FOLLOW)), &["line 2: not UTF-8", "--skip-invalid"]);
+        assert_has(&shell.bad(1, &words(FOLLOW)), &["line 2: not text", "--skip-invalid"]);
         assert_eq!(shell.values("t"), ["a"]);
     }
     append(&shell, "app.log", "x".repeat(33 << 20) + "\nc\n");
     let follower = follow(&shell, "--skip-invalid");
     expect(&shell, &["a", "b", "c"]);
-    assert_has(&follower.kill().err, &["line 2: not UTF-8", "line 4: it is longer than 32 MiB"]);
+    assert_has(&follower.kill().err, &["line 2: not text", "line 4: it is longer than 32 MiB"]);
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn after_its_topic_is_restored_it_continues_behind_the_lines_that_the_topic_has(
     // The command stops at the invalid line, when everything before it is stored.
     let run = |count: usize| {
         shell.file("app.log", [lines[..count].join("\n").as_bytes(), b"\n\xff\n"].concat());
-        assert_has(&shell.bad(1, &words(FOLLOW)), &["not UTF-8"]);
+        assert_has(&shell.bad(1, &words(FOLLOW)), &["not text"]);
         assert_eq!(shell.values("t"), lines[..count]);
     };
     run(2);
@@ -325,7 +325,7 @@ fn topics_with_long_names_that_begin_alike_keep_their_own_positions_through_a_re
     // The command stops at the invalid line, when everything before it is stored.
     let run = |name: &str, count: usize| {
         shell.file("app.log", [lines[..count].join("\n").as_bytes(), b"\n\xff\n"].concat());
-        assert_has(&shell.bad(1, &["write", name, "--follow", "app.log", "--create"]), &["not UTF-8"]);
+        assert_has(&shell.bad(1, &["write", name, "--follow", "app.log", "--create"]), &["not text"]);
         assert_eq!(shell.values(name), lines[..count]);
     };
     for count in [1, 2] {
@@ -356,7 +356,7 @@ fn a_position_of_an_unknown_format_stops_the_command_until_its_topic_is_deleted(
     assert_has(&shell.bad(1, &words(FOLLOW)), &[&position, "unknown format", "delete this topic"]);
     assert_eq!(shell.values("t"), ["a"]);
     shell.good(&["delete", &position]);
-    assert_has(&shell.bad(1, &words(FOLLOW)), &["not UTF-8"]);
+    assert_has(&shell.bad(1, &words(FOLLOW)), &["not text"]);
     assert_eq!(shell.values("t"), ["a", "a"]);
 }
 

@@ -33,12 +33,79 @@ fn a_time_with_two_readings_is_refused_until_its_format_is_named() {
 }
 
 #[test]
-fn a_time_without_an_offset_is_refused_in_an_unknown_time_zone() {
+fn no_command_reads_or_prints_times_in_an_unknown_time_zone() {
+    let shell = orders();
+    shell.file("a.csv", "at\n2026-03-14 09:30\n");
+    let run = |line, zone| crate::shell::ran(shell.command(&words(line)).env("TZ", zone).output().unwrap());
+    let write = "write t a.csv --time at --create";
+    for line in [write, "read orders --show time", "read orders --from -1d", "describe orders", "report"] {
+        let ran = run(line, "Europe/Berlim");
+        assert_eq!((ran.code, ran.out.as_str()), (2, ""), "{line}");
+        assert_has(&ran.err, &["\"Europe/Berlim\" in TZ is not known"]);
+    }
+    assert_eq!(run(write, "Europe/Berlin").code, 0);
+    assert!(shell.stored("t").iter().map(|record| record.time_ms).eq([1_773_477_000_000]));
+}
+
+#[test]
+fn the_command_has_its_own_time_zones() {
+    assert!(jiff::tz::TimeZoneDatabase::bundled().get("Europe/Berlin").is_ok());
+}
+
+#[test]
+fn months_dotted_days_and_the_clocks_of_file_names_are_times() {
+    const APRIL_MS: i64 = 1_775_001_600_000;
+    for (times, options, ms) in [
+        ("2026-04|2026/04|04/2026|Apr 2026|April 2026|01.04.2026|1.4.2026|1. 4. 2026", "", APRIL_MS),
+        ("2026-04-01 10-05|2026-04-01T10-05-00|2026-04-01_10-05|1.4.2026 10.05", "", APRIL_MS + 36_300_000),
+        ("2026-04-01T10-05:00|2026-04-01T10:00-05", "", APRIL_MS + 54_000_000),
+        ("1775001600.750|1775001600.75", " --time-format %s%.f", APRIL_MS + 750),
+    ] {
+        let (shell, text) = (Shell::new(), format!("at\n{}\n", times.replace('|', "\n")));
+        for (topic, ran) in both_ways(&shell, text, &format!("--time at{options}")) {
+            let stored = Vec::from_iter(shell.stored(topic).iter().map(|record| record.time_ms));
+            assert_eq!(stored, vec![ms; times.split('|').count()], "{times}: {}", ran.err);
+        }
+    }
+    assert_refused("at\n03.04.2026\n03.14.2026\n", "--time at", &["line 3: ", "--time-format"]);
+}
+
+#[test]
+fn keys_and_times_can_be_nested_in_json() {
+    let text = r#"{"user":{"id":"ann"},"meta":{"at":"1970-01-02T00:00:00Z"}}
+        {"user.id":"ann","user":{"id":"bob"},"meta":{"at":{"$date":"1970-01-02T00:00:00Z"}}}
+        {"user":{"id":"ann"},"meta.at":{"$date":{"$numberLong":"86400000"}}}
+        {"user":{"id":"ann"},"meta":{"at":{"$date":86400000}}}"#;
+    let (shell, options) = (Shell::new(), "--format jsonl --key user.id --time meta.at");
+    for (topic, ran) in both_ways(&shell, text, options) {
+        let stored =
+            Vec::from_iter(shell.stored(topic).into_iter().map(|record| (record.key, record.time_ms)));
+        assert_eq!(stored, vec![(Some(b"ann".to_vec()), 86_400_000); 4], "{}", ran.err);
+    }
+    assert_refused(r#"{"user":"id","meta":{"at":1}}"#, options, &["line 1: it has no field \"user.id\""]);
+}
+
+#[test]
+fn text_in_a_code_page_is_stored_only_if_the_user_names_it() {
+    let text = b"id,text\n1,\xe8\xe1stka \xf8\xedjen\n";
+    for (_, ran) in both_ways(&Shell::new(), text, "--key id") {
+        assert_has(&ran.err, &["line 2: not text in a known encoding", "--encoding"]);
+        assert!(ran.code == 1 && !ran.err.contains("125"), "{}", ran.err);
+    }
     let shell = Shell::new();
-    shell.file("a.csv", "at\n2026-03-14 09:30 UTC\n2026-03-14 09:30\n");
-    let mut command = shell.command(&words("write t a.csv --time at --create"));
-    let ran = crate::shell::ran(command.env("TZ", "Europe/Berlim").output().unwrap());
-    assert_has(&ran.err, &["line 3: ", "TZ is not known", "nothing was stored"]);
+    for (topic, ran) in both_ways(&shell, text, "--key id --encoding windows-1250") {
+        assert_eq!(shell.values(topic), ["1,částka říjen"], "{}", ran.err);
+    }
+    assert_refused(b"id\n\x82\n", "--key id --encoding shift_jis", &["line 2: not text"]);
+}
+
+#[test]
+fn spaces_beside_quotes_are_no_part_of_the_field() {
+    let shell = Shell::new();
+    let text = "\"id\", \"a\", \"b\"\n1, \" x, y\" , \"two\nlines\"\n\"2\" ,z, \",\"\n3,,";
+    for (topic, ran) in both_ways(&shell, text, "--key id") {
+        assert_eq!(shell.values(topic), ["1,\" x, y\",\"two\nlines\"", "2,z,\",\"", "3,,"], "{}", ran.err);
+    }
 }
 
 #[test]
@@ -114,7 +181,7 @@ fn tables_that_do_not_belong_together_are_refused_even_with_skip_invalid() {
         ("id,n\na,1\nn,id\n2,b\n", "line 3: it has the columns of the header in another order"),
         ("May,\nid,n\na,1\nJune,\n\nid,n\nb,2\n", "line 4: it can be a row, or the title"),
         ("id,id\na,1\n", "line 1: two columns are named \"id\""),
-        ("id,n\na,\"1\nb,2\nc,\"3\" m\n", "line 2: field 2 has text after its closing quote"),
+        ("id,n\na,\"1\nb,2\nc,\"3\" m\n", "line 2: a field has text after its closing quote"),
         ("id,n\na,\"1\nb,2\n", "line 2: a quote is never closed"),
     ] {
         assert_refused(text, "--key id --skip-invalid", &[said]);
@@ -131,34 +198,53 @@ fn the_name_of_a_single_column_is_not_dropped_on_a_guess() {
 }
 
 #[test]
-fn a_file_that_is_no_text_is_refused_with_what_it_is() {
-    for (bytes, said) in [
-        (&b"\x1f\x8b\x08\0\0\0\0\0\0\x03"[..], "compressed with gzip"),
-        (b"\x28\xb5\x2f\xfd\x04\x58", "compressed with zstd"),
-        (b"\x04\x22\x4d\x18\x64", "compressed with lz4"),
-        (b"\xfd7zXZ\0", "compressed with xz"),
-        (b"BZh91AY&SY\xc1", "compressed with bzip2"),
-        (b"PK\x03\x04\x14\0", ".xlsx"),
-        (b"PAR1\x15\x04", "Parquet"),
-        (b"a\0,\0b\0\n\0", "UTF-16 without a byte-order mark"),
-        (b"\x2d\x4e\n\0", "UTF-16 without a byte-order mark"),
-        (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
+fn a_file_that_is_no_text_is_refused_even_with_skip_invalid() {
+    const SAID: [&str; 2] = ["not text in a known encoding", "unpack a compressed file"];
+    for bytes in [
+        &b"\x1f\x8b\x08\0\0\0\0\0\0\x03"[..],
+        b"\x28\xb5\x2f\xfd\x04\x58",
+        b"\x04\x22\x4d\x18\x64\x40\xa7",
+        b"\xfd7zXZ\0",
+        b"BZh91AY&SY\xc1\xc0\x80\xe2\0",
+        b"PK\x03\x04\x14\0",
+        b"PAR1\x15\x04\x15\x80",
+        b"a\0,\0b\0\n\0",
+        b"\0a\0,\0b\0\n",
+        b"\xff\xfe\0\0a\0\0\0",
     ] {
-        assert_refused(bytes, "--skip-invalid", &[said]);
+        let bytes = [bytes, b"\nab\ncd\n"].concat();
+        assert_refused(&bytes, "--skip-invalid", &SAID);
         let shell = Shell::new();
-        shell.file("a.csv", bytes);
-        assert_has(&shell.bad(1, &words("write t a.csv --follow --create")), &[said]);
+        for name in ["a.csv", "a.log"] {
+            shell.file(name, &bytes);
+            assert_has(&shell.bad(1, &["write", "t", name, "--follow", "--create", "--skip-invalid"]), &SAID);
+        }
     }
-    assert_refused(b"id,n\na,1\nb\0,\x002\0", "--key id", &["line 3: it has zero bytes"]);
+    assert_refused(b"\x2d\x4e\n\0", "", &["line 2: not text"]);
+    assert_refused(b"id,n\na,1\nb\0,\x002\0", "--key id", &["line 3: not text"]);
+    assert_refused(b"one\nt\0w\0o\0\n\0", "", &["line 2: not text"]);
 }
 
 #[test]
-fn a_file_that_cannot_be_followed_is_refused_with_the_cause() {
-    for (bytes, said) in [(&b"\xff\xfea\0\n\0"[..], "it is UTF-16"), (b"id,n\ra,1\r", "carriage returns")] {
-        let shell = Shell::new();
-        shell.file("a.csv", bytes);
-        assert_has(&shell.bad(1, &words("write t a.csv --follow --create --skip-invalid")), &[said]);
+fn utf_16_cannot_be_followed() {
+    let shell = Shell::new();
+    shell.file("a.csv", b"\xff\xfea\0\n\0b\0\n\0");
+    assert_has(&shell.bad(1, &words("write t a.csv --follow --create --skip-invalid")), &["as UTF-8"]);
+}
+
+#[test]
+fn a_carriage_return_ends_a_row_but_no_plain_line() {
+    let shell = Shell::new();
+    for (topic, ran) in both_ways(&shell, "id,n\ra,\"1\r\"\r\nb,2\nc,3\r", "--key id") {
+        assert_eq!(shell.values(topic), ["a,\"1\r\"", "b,2", "c,3"], "{}", ran.err);
     }
+    shell.file("a.csv", "id,n\ra,1\rend\rb");
+    assert_has(&shell.bad(1, &words("write t a.csv --follow --create")), &["line 3: it has 1 fields"]);
+    assert_eq!(shell.values("t"), ["a,1"]);
+    shell.file("a.log", "10%\r100%\ndone\n");
+    shell.good(&words("write log a.log --create"));
+    assert_eq!(shell.values("log"), ["10%\r100%", "done"]);
+    assert_refused("one\rtwo\r", "", &["carriage returns but no line feed"]);
 }
 
 #[test]

@@ -254,3 +254,47 @@ fn the_last_records_of_a_key_need_little_memory_and_only_their_batches_are_read_
     let bytes_read: usize = bytes_read.trim().parse().unwrap();
     assert!(bytes_read < RECORDS * VALUE_BYTES * 5 / 4, "{bytes_read}");
 }
+
+#[test]
+fn no_cell_of_an_export_is_a_formula_wherever_a_spreadsheet_splits_it() {
+    let shell = Shell::new();
+    let store = Store::open(shell.store()).unwrap();
+    let topic = store.create_topic("t", TopicConfig::default()).unwrap();
+    let cells = [
+        ("sum;=1+1", "sum;'=1+1"),
+        ("sum\t@x;-5", "sum\t'@x;'-5"),
+        ("a\r\n+b; \"=c\"", "a\r\n'+b;' \"=c\""),
+        ("-inf", "'-inf"),
+        ("-NaN", "'-NaN"),
+        ("-1.5e3", "-1.5e3"),
+        ("a;b=c", "a;b=c"),
+    ];
+    let records = cells.map(|(text, _)| Record::to(&topic).key(text).value(text));
+    topic.partition(0).unwrap().append(records, None, Acks::All).unwrap();
+    store.close().unwrap();
+    let table = shell.good(&words("read t --format csv"));
+    let rows = csv::Reader::from_reader(table.as_bytes()).into_records().map(Result::unwrap);
+    let printed = Vec::from_iter(rows.map(|row| [row[3].to_owned(), row[5].to_owned()]));
+    assert_eq!(printed, cells.map(|(_, cell)| [cell; 2]));
+}
+
+#[test]
+fn a_key_cannot_reverse_its_line() {
+    let shell = Shell::new();
+    shell.file("a.csv", "user,amount\nann\u{202e},1250\n");
+    shell.good(&words("write t a.csv --create --key user"));
+    for line in ["read t --show key", "read t --format csv", "read t --json --readable", "report"] {
+        let printed = shell.good(&words(line));
+        assert!(printed.contains("202e") && !printed.contains('\u{202e}'), "{line}: {printed}");
+    }
+}
+
+#[cfg(unix)]
+#[test]
+fn an_export_to_csv_ends_quietly_when_its_reader_has_enough() {
+    let shell = Shell::new();
+    shell.file("a.txt", format!("{:0999}\n", 0).repeat(1_000));
+    shell.good(&words("write t a.txt --create"));
+    let ran = shell.script("(\"$L\" read t --format csv; echo $? >&2) | head -n 1");
+    assert_eq!((ran.out.as_str(), ran.err.as_str()), ("partition,offset,time,key,headers,value\n", "0\n"));
+}

@@ -58,7 +58,7 @@ fn a_file_that_can_not_be_read_right_is_refused_whole() {
     let at = FLIGHTS.find('ö').unwrap();
     latin.splice(at..at + 2, [0xf6]);
     for (name, bytes, said) in [
-        ("latin.csv", latin, "line 3: field 3 is not UTF-8"),
+        ("latin.csv", latin, "line 3: not text in a known encoding"),
         (
             "dates.csv",
             FLIGHTS.replace("2013-01-01T06:00:00Z", "01/02/2013").into(),
@@ -160,7 +160,7 @@ fn a_file_that_begins_with_broken_utf_16_is_refused_with_the_cause() {
     // The byte order mark, the second half of a surrogate pair, and a line end.
     shell.file("a.csv", [0xff, 0xfe, 0x00, 0xdc, b'\n', 0]);
     let error = shell.bad(1, &words("write t a.csv --create"));
-    assert_has(&error, &["a.csv: the text is not valid UTF-16", "nothing was stored"]);
+    assert_has(&error, &["a.csv: line 1: not text in a known encoding", "nothing was stored"]);
 }
 
 /// A random table, and one of the ways in which it can be saved.
@@ -183,9 +183,8 @@ impl Table {
             ["a", "Zoë", "7", "1.5", "🙂", " ", ",", ";", "|", "\t", "\"", "'", "\n", "x y"];
         let (separator, end) = (pick(random, &[",", ";", "\t", "|"]), pick(random, &["\n", "\r\n"]));
         let (width, has_header) = (1 + random.below(5) as usize, !random.one_in(5));
-        let field = |random: &mut Random| {
-            (0..random.below(4)).map(|_| pick(random, &PIECES)).collect::<String>().trim().to_owned()
-        };
+        let field =
+            |random: &mut Random| (0..random.below(4)).map(|_| pick(random, &PIECES)).collect::<String>();
         let mut rows = Vec::new();
         for number in 0..1 + random.below(8) {
             // Nothing tells a row without a number from a header, or an empty row from an empty line.
@@ -198,8 +197,8 @@ impl Table {
             let saved =
                 |field: &String| match quotes_all || field.contains(separator) || field.contains(['"', '\n'])
                 {
+                    true if is_padded => format!(" \"{}\"", field.replace('"', "\"\"")),
                     true => format!("\"{}\"", field.replace('"', "\"\"")),
-                    false if is_padded => format!(" {field} "),
                     false => field.clone(),
                 };
             row.iter().map(saved).collect::<Vec<_>>().join(separator)
@@ -277,7 +276,6 @@ fn each_row_of_a_random_table_is_stored_or_the_table_is_refused() {
             assert_eq!(told.code, 0, "{said} {}", told.err);
         }
         assert_eq!(table.broken, None, "{said}");
-        // Another implementation of CSV reads the values.
         let values = shell.values("t").join("\n");
         let reader = csv::ReaderBuilder::new().has_headers(false).from_reader(values.as_bytes());
         let rows =

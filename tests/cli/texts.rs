@@ -30,7 +30,7 @@ fn advice_for_programs_becomes_a_command_or_is_left_out() {
 
 fn at(text: &str) -> Result<i64, String> {
     let zone = TimeZone::fixed(jiff::tz::offset(2));
-    time(text, Timestamp::from_millisecond(1_700_000_000_000).unwrap(), Some(zone))
+    time(text, Timestamp::from_millisecond(1_700_000_000_000).unwrap(), &zone)
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn times_are_read_as_people_type_them() {
     ] {
         assert_eq!(at(text), Ok(ms), "{text}");
     }
-    for text in ["", "yesterday", "2026-13-01", "01/02/2026", "2h"] {
+    for text in ["", "yesterday", "2026-13-01", "01/02/2026", "2h", "2026-03-14 10-15", "2026-03-14T10-05"] {
         assert!(at(text).is_err(), "{text}");
     }
 }
@@ -59,13 +59,12 @@ fn a_time_with_a_zone_is_read_in_it_and_one_that_names_no_single_moment_is_refus
     for text in ["1970-01-01 10:00[Asia/Tokio]", "1970-01-01T10:00+01:00[+09:00]"] {
         assert!(at(text).is_err(), "{text}");
     }
-    let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").ok();
-    let in_zone = |text, zone: &Option<TimeZone>| time(text, Timestamp::UNIX_EPOCH, zone.clone());
+    let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+    let in_zone = |text| time(text, Timestamp::UNIX_EPOCH, &zone);
     for text in ["2026-10-25 02:30", "2026-03-29 02:30"] {
-        assert!(in_zone(text, &zone).unwrap_err().contains("offset from UTC"), "{text}");
+        assert!(in_zone(text).unwrap_err().contains("offset from UTC"), "{text}");
     }
-    assert!(in_zone("2026-10-25 03:30", &zone).is_ok() && in_zone("2026-10-25 03:30", &None).is_err());
-    assert!(in_zone("2026-10-25 02:30+01:00", &None).is_ok() && in_zone("-2h", &None).is_ok());
+    assert!(in_zone("2026-10-25 03:30").is_ok() && in_zone("2026-10-25 02:30+01:00").is_ok());
 }
 
 #[test]
@@ -113,12 +112,14 @@ fn text_of_users_can_not_control_the_terminal() {
     assert_eq!(text("größe 返".as_bytes()), "größe 返");
     assert_eq!(text(b"\x1b[31mred\x07\r\n"), "\\u{1b}[31mred\\u{7}\\r\\n");
     assert_eq!(text("\u{9b}2J".as_bytes()), "\\u{9b}2J");
+    assert_eq!(text("a\u{202e}b\u{2067} שלום".as_bytes()), "a\\u{202e}b\\u{2067} שלום");
+    assert_eq!(json_text("[\n\"a\u{202e}€\"]"), "[\n\"a\\u202e€\"]");
     assert_eq!(text(b"caf\xe9 \xff"), "caf\\xe9 \\xff");
     assert_eq!(json_text("\"\u{9b}2J\u{7f}\u{a0}\""), "\"\\u009b2J\\u007f\u{a0}\"");
 }
 
 #[test]
 fn figures_are_written_for_people() {
-    assert_eq!((size(1_536), count(1_234_567)), ("1.50 KiB".to_owned(), "1,234,567".to_owned()));
+    assert_eq!((size(1_536), count(1_234_567)), ("1.5 KiB".to_owned(), "1,234,567".to_owned()));
     assert_eq!(count(-1_i64), "-");
 }

@@ -25,7 +25,7 @@ fn json_lines_and_standard_input_are_stored() {
     let ran = ran(writer.wait_with_output().unwrap());
     assert_eq!(ran.code, 1);
     assert!(
-        ran.err.contains("line 3: not UTF-8") && ran.err.contains("the 2 records before it were stored"),
+        ran.err.contains("line 3: not text") && ran.err.contains("the 2 records before it were stored"),
         "{}",
         ran.err
     );
@@ -176,11 +176,15 @@ fn endless_standard_input_ends_when_the_store_takes_no_more() {
 }
 
 #[test]
-fn spaces_in_quotes_are_kept_and_times_in_unknown_units_are_refused() {
+fn spaces_are_kept_unless_trim_is_given_and_times_in_unknown_units_are_refused() {
     let shell = Shell::new();
     shell.file("spaces.csv", "id,note\n\" a\",\" x \"\n a , y \n");
     shell.good(&words("write t spaces.csv --key id --create"));
-    assert_eq!(shell.values("t"), [" a, x ", "a,y"]);
+    assert_eq!(shell.values("t"), [" a, x ", " a , y "]);
+    assert_eq!(shell.stored("t")[1].key.as_deref(), Some(&b" a "[..]));
+    shell.good(&words("write trimmed spaces.csv --key id --trim --create"));
+    assert_eq!(shell.values("trimmed"), ["a,x", "a,y"]);
+    assert_eq!(shell.stored("trimmed")[1].key.as_deref(), Some(&b"a"[..]));
     for time in ["20261302030405", "639029196000000000"] {
         shell.file("times.csv", format!("id,at\na,{time}\n"));
         assert_has(

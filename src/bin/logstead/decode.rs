@@ -5,7 +5,6 @@
 
 use std::borrow::Cow;
 use std::cell::Cell;
-use std::fmt::Write as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -159,10 +158,7 @@ impl Type {
         Some(match self {
             Type::Text => Decoded::Bytes(bytes),
             Type::Json => Decoded::Json(compact(serde_json::from_slice::<&RawValue>(bytes).ok()?.get())),
-            Type::Hex => Decoded::Hex(bytes.iter().fold(String::new(), |mut hex, byte| {
-                let _ = write!(hex, "{byte:02x}");
-                hex
-            })),
+            Type::Hex => Decoded::Hex(hex::encode(bytes)),
             Type::U8 => number!(u8),
             Type::U16 => number!(u16),
             Type::U32 => number!(u32),

@@ -2,7 +2,7 @@
 //! so that `diff` can compare the two.
 
 use std::fs::File;
-use std::io::{self, BufReader, BufWriter, IsTerminal as _, Read, StdoutLock, Write as _};
+use std::io::{self, BufRead, BufReader, BufWriter, IsTerminal as _, Read, StdoutLock, Write as _};
 use std::path::{Path, PathBuf};
 
 use logstead::inspect::{Detail, batch_json, batch_size, describe_batch};
@@ -114,7 +114,7 @@ impl DumpLog {
 
     /// Prints the batches of a `.log` file. Returns `false` if a batch is damaged, or if invalid bytes follow the last
     /// one.
-    fn batches(&self, file: &Path, input: &mut impl Read, out: &mut Lines) -> Result<bool, Failure> {
+    fn batches(&self, file: &Path, input: &mut impl BufRead, out: &mut Lines) -> Result<bool, Failure> {
         let detail = match (self.print_data_log, self.deep_iteration) {
             (true, _) => Detail::Contents,
             (_, true) => Detail::Records,
@@ -151,13 +151,12 @@ impl DumpLog {
             // start of the next one.
             batch.drain(..size);
         }
-        let mut rest = ZeroCheck { is_all_zeros: true };
-        let left = io::copy(&mut batch.as_slice().chain(input), &mut rest).map_err(unreadable)?;
+        let (left, is_all_zeros) = measure(batch.as_slice().chain(input)).map_err(unreadable)?;
         if left > 0 {
             let name = file.file_name().unwrap_or_default().to_string_lossy();
             let described = json!({ "type": "invalid", "position": position, "bytes": left });
             out.text_or_json(&format!("Found {left} invalid bytes at the end of {name}\n"), &described)?;
-            if rest.is_all_zeros {
+            if is_all_zeros {
                 out.out.flush()?;
                 warn(format_args!(
                     "{name} ends with zeros, which is normal in a store that is open or was not closed; \
@@ -169,20 +168,15 @@ impl DumpLog {
     }
 }
 
-/// Discards bytes, and notes whether all were zeros.
-struct ZeroCheck {
-    is_all_zeros: bool,
-}
-
-impl io::Write for ZeroCheck {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.is_all_zeros &= bytes.iter().all(|byte| *byte == 0);
-        Ok(bytes.len())
+/// Returns the number of bytes in `rest`, and whether all are zeros.
+fn measure(mut rest: impl BufRead) -> io::Result<(u64, bool)> {
+    let (mut left, mut is_all_zeros) = (0, true);
+    while let bytes @ 1.. = rest.fill_buf()?.len() {
+        is_all_zeros &= rest.fill_buf()?.iter().all(|byte| *byte == 0);
+        left += bytes as u64;
+        rest.consume(bytes);
     }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
+    Ok((left, is_all_zeros))
 }
 
 /// The length of a batch header, which is enough to determine the size of the batch.

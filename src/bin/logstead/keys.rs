@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::Path;
 
+use hex::FromHex as _;
 use logstead::encryption::Key;
 
 use crate::failure::Failure;
@@ -18,7 +19,8 @@ pub(crate) fn read(file: &Path) -> Result<Vec<Key>, Failure> {
         }
         None => unusable(error.to_string()),
     })?;
-    let text = decode_text(&bytes);
+    // PowerShell writes UTF-16, and some editors begin UTF-8 with a byte-order mark.
+    let (text, _encoding, _has_errors) = encoding_rs::UTF_8.decode(&bytes);
     let mut keys = Vec::new();
     for (index, line) in text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty()) {
         let not_a_key =
@@ -28,21 +30,7 @@ pub(crate) fn read(file: &Path) -> Result<Vec<Key>, Failure> {
     if keys.is_empty() { Err(unusable("the file has no keys".to_owned())) } else { Ok(keys) }
 }
 
-/// Decodes a text file by its byte order mark. PowerShell writes UTF-16, and some editors begin UTF-8 with a mark.
-fn decode_text(bytes: &[u8]) -> String {
-    let (text, _encoding, _has_errors) = encoding_rs::UTF_8.decode(bytes);
-    text.into_owned()
-}
-
 /// Parses a key of 64 hexadecimal digits.
 fn parse_key(line: &str) -> Option<Key> {
-    let mut secret = [0; 32];
-    let digits: Vec<u32> = line.chars().map(|digit| digit.to_digit(16)).collect::<Option<_>>()?;
-    if digits.len() != 2 * secret.len() {
-        return None;
-    }
-    for (byte, pair) in secret.iter_mut().zip(digits.chunks_exact(2)) {
-        *byte = pair.iter().fold(0, |byte, digit| byte << 4 | *digit as u8);
-    }
-    Some(Key::from_bytes(secret))
+    <[u8; 32]>::from_hex(line).ok().map(Key::from_bytes)
 }

@@ -250,8 +250,7 @@ enum Command {
     Failures(failures::Failures),
     Skip(failures::Skip),
     DeadLetters(dead_letters::DeadLetters),
-    #[command(flatten)]
-    Timers(timers::TimersCommand),
+    Timers(timers::TimersArguments),
     Transactions(transactions::Transactions),
     Create(admin::Create),
     Alter(admin::Alter),
@@ -301,6 +300,9 @@ fn main() -> ExitCode {
             return printed.map_or_else(|error| Failure::from(error).tell(), |()| ExitCode::SUCCESS);
         }
     };
+    if let Err(why) = when::local_zone() {
+        return Failure::Usage(why).tell();
+    }
     let done = match command {
         Command::Topics(command) => command.run(&common),
         Command::Describe(command) => command.run(&common),

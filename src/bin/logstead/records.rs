@@ -1,7 +1,7 @@
 //! Prints the records of the command `read` as text, JSON, CSV or raw bytes.
 
 use std::fmt::Write as _;
-use std::io::{BufWriter, StdoutLock, Write as _};
+use std::io::{self, BufWriter, StdoutLock, Write as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,8 +11,9 @@ use logstead::{IsolationLevel, Partition, RecordRef};
 use crate::decode::{Decoded, Decoder};
 use crate::failure::{Done, Failure};
 use crate::output;
-use crate::rows::write_row;
 use crate::when::Times;
+
+pub(crate) const CSV_COLUMNS: [&str; 6] = ["partition", "offset", "time", "key", "headers", "value"];
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {
@@ -62,7 +63,8 @@ pub(crate) struct Printer<'d> {
     times: Times,
     out: BufWriter<StdoutLock<'static>>,
     line: String,
-    row: Vec<u8>,
+    /// The output of the format CSV, which leaves `out` unused.
+    table: csv::Writer<BufWriter<StdoutLock<'static>>>,
     /// Which transactions of the current partition are committed.
     committed: Option<Committed>,
 }
@@ -86,29 +88,16 @@ impl<'d> Printer<'d> {
         }
         const ALL: [Field; 5] = [Field::Time, Field::Partition, Field::Offset, Field::Key, Field::Headers];
         let show = if show.contains(&Field::All) { ALL.to_vec() } else { show.to_vec() };
-        let mut out = output::out();
+        let (out, mut table) = (output::out(), csv::Writer::from_writer(output::out()));
         if format == Format::Csv {
-            writeln!(
-                out,
-                "partition,offset,time,key,headers,value{}",
-                if shows_all { ",state" } else { "" }
-            )?;
+            write_row(&mut table, CSV_COLUMNS.into_iter().chain(shows_all.then_some("state")))?;
         }
-        Ok(Printer {
-            decoder,
-            shows_all,
-            format,
-            show,
-            times: Times::local(),
-            out,
-            line: String::new(),
-            row: Vec::new(),
-            committed: None,
-        })
+        let (times, line) = (Times::local(), String::new());
+        Ok(Printer { decoder, shows_all, format, show, times, out, line, table, committed: None })
     }
 
     pub(crate) fn flush(&mut self) -> Done {
-        Ok(self.out.flush()?)
+        Ok(self.out.flush().and_then(|()| self.table.flush())?)
     }
 
     /// Prints a record in the chosen format. If uncommitted records are printed too, all formats but the raw one show
@@ -223,11 +212,16 @@ impl<'d> Printer<'d> {
             for_spreadsheets(headers(record)),
             cell(record.value().map(|value| self.decoder.value(value))),
         ];
-        self.row.clear();
-        write_row(&mut self.row, fields.iter().map(String::as_str).chain(state.map(State::name)));
-        self.row.push(b'\n');
-        Ok(self.out.write_all(&self.row)?)
+        write_row(&mut self.table, fields.iter().map(String::as_str).chain(state.map(State::name)))
     }
+}
+
+fn write_row<'f>(table: &mut csv::Writer<impl io::Write>, fields: impl Iterator<Item = &'f str>) -> Done {
+    table.write_record(fields).map_err(|error| match error.into_kind() {
+        // The conversion of the crate would hide that the reader has closed the pipe.
+        csv::ErrorKind::Io(error) => Failure::Output(error),
+        other => Failure::Data(format!("could not write CSV: {other:?}")),
+    })
 }
 
 /// Converts bytes to the text of a CSV cell. Tabs and line ends are kept, and other control characters are escaped.
@@ -243,11 +237,18 @@ fn cell(bytes: &[u8]) -> String {
     for_spreadsheets(text)
 }
 
-/// Puts a `'` in front of text that a spreadsheet would take for a formula and might run. Numbers are not
-/// changed.
+/// Puts a `'` in front of text that a spreadsheet would take for a formula and might run. A number is not changed.
+///
+/// A spreadsheet that splits at semicolons or tabs ignores the quotes of a cell that begins after a comma. So a cell
+/// can begin after each of these characters, and after a line end.
 fn for_spreadsheets(text: String) -> String {
-    let formula = text.starts_with(['=', '+', '-', '@', '\t', '\r']) && text.parse::<f64>().is_err();
-    if formula { format!("'{text}") } else { text }
+    let is_number = text.ends_with(|c: char| c.is_ascii_digit()) && text.parse::<f64>().is_ok();
+    let is_formula = |part: &str| part.trim_start_matches([' ', '"']).starts_with(['=', '+', '-', '@']);
+    if is_number || (!is_formula(&text) && memchr::memchr3(b';', b'\t', b'\n', text.as_bytes()).is_none()) {
+        return text;
+    }
+    let parts = text.split_inclusive([';', '\t', '\n']);
+    parts.flat_map(|part| [if is_formula(part) { "'" } else { "" }, part]).collect()
 }
 
 fn headers(record: &RecordRef<'_>) -> String {

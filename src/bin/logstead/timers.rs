@@ -9,18 +9,6 @@ use crate::failure::{Done, Failure, Problems};
 use crate::output::{self, count, or_dash, short, text};
 use crate::when::Times;
 
-#[derive(Debug, clap::Subcommand)]
-pub(crate) enum TimersCommand {
-    Timers(TimersArguments),
-}
-
-impl TimersCommand {
-    pub(crate) fn run(&self, common: &Common) -> Done {
-        let TimersCommand::Timers(arguments) = self;
-        arguments.run(common)
-    }
-}
-
 /// List the timers that wait, or cancel one
 ///
 /// Without a name it counts the timers of each name. The command fires no timers: those that are overdue fire when
@@ -43,7 +31,7 @@ pub(crate) struct TimersArguments {
 
 impl TimersArguments {
     /// Without a name, prints an overview of all names. With one, cancels a timer of that name or lists its timers.
-    fn run(&self, common: &Common) -> Done {
+    pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_read_only()?;
         let Some(name) = &self.name else { return overview(&store, common) };
         if !store.timer_names().contains(name) {

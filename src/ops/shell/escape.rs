@@ -17,6 +17,12 @@ pub fn is_plain(bytes: &[u8]) -> bool {
     }
 }
 
+/// Returns true for a control character, and for the embeddings, overrides and isolates of Unicode, which can reverse
+/// the rest of a line.
+fn is_control(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
 /// Returns bytes as one line of text. Control characters and bytes that are not UTF-8 become escapes.
 pub fn text(bytes: &[u8]) -> Cow<'_, str> {
     if is_plain(bytes) {
@@ -25,7 +31,7 @@ pub fn text(bytes: &[u8]) -> Cow<'_, str> {
     let mut shown = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
-            if c.is_control() { shown.extend(c.escape_default()) } else { shown.push(c) }
+            if is_control(c) { shown.extend(c.escape_default()) } else { shown.push(c) }
         }
         for byte in chunk.invalid() {
             let _ = write!(shown, "\\x{byte:02x}");
@@ -34,13 +40,20 @@ pub fn text(bytes: &[u8]) -> Cow<'_, str> {
     shown.into()
 }
 
-/// Escapes the control characters U+007F to U+009F, which JSON allows unescaped in strings. The values stay the same.
+/// Escapes the control characters that JSON allows unescaped in strings. The values stay the same.
 pub fn json_text(json: &str) -> Cow<'_, str> {
-    let is_control = |c: char| ('\u{7f}'..='\u{9f}').contains(&c);
     // The UTF-8 encoding of each of them begins with one of these bytes.
-    if !json.as_bytes().contains(&0x7f) && !json.as_bytes().contains(&0xc2) {
+    if memchr::memchr3(0x7f, 0xc2, 0xe2, json.as_bytes()).is_none() {
         return json.into();
     }
-    let escaped = |c: char| if is_control(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
-    json.chars().map(escaped).collect::<String>().into()
+    let mut shown = String::with_capacity(json.len());
+    for c in json.chars() {
+        // A control character below the space is white space between tokens.
+        if c > ' ' && is_control(c) {
+            let _ = write!(shown, "\\u{:04x}", u32::from(c));
+        } else {
+            shown.push(c);
+        }
+    }
+    shown.into()
 }

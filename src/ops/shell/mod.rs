@@ -21,6 +21,7 @@ use clap::{CommandFactory as _, FromArgMatches as _};
 use crate::StoreOptions;
 use crate::ops::archive::Objects;
 use archive::{ArchiveCommand, Context};
+use failure::Failure;
 
 #[derive(Debug, clap::Parser)]
 struct Arguments {
@@ -48,6 +49,7 @@ pub fn run_archive_command(
         Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     // On a bad disk, a read through a map would kill the command.
     let options = StoreOptions::default().memory_maps(false);
-    let done = command.run(&Context { dir: &dir, json, options, remote });
+    let zone = when::local_zone().map_err(Failure::Usage);
+    let done = zone.and_then(|_| command.run(&Context { dir: &dir, json, options, remote }));
     done.map_or_else(|failure| failure.tell(), |()| ExitCode::SUCCESS)
 }

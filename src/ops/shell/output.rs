@@ -85,7 +85,7 @@ pub fn or_dash(figure: Option<impl ToString>) -> String {
 
 /// Formats a number of bytes, such as `12.3 MiB`.
 pub fn size(bytes: u64) -> String {
-    indicatif::BinaryBytes(bytes).to_string()
+    bytesize::ByteSize(bytes).display().iec().to_string()
 }
 
 /// Formats a number, such as `1,234,567`.

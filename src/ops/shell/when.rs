@@ -7,6 +7,8 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, ZonedDateTime};
 
+use crate::base::sys::HAS_WINDOWS_RULES;
+
 const WITH_OFFSET: &str = "write the time with its offset from UTC, such as 2026-01-02T15:04+01:00";
 
 /// A position in a log: an offset, or a time in milliseconds since 1970.
@@ -24,7 +26,7 @@ impl FromStr for Point {
         if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
             return text.parse().map(Point::Offset).map_err(|_| "the offset is too large".to_owned());
         }
-        time(text, Timestamp::now(), local_zone()).map(Point::Time)
+        time(text, Timestamp::now(), &local_zone()?).map(Point::Time)
     }
 }
 
@@ -83,15 +85,24 @@ pub fn as_date(digits: &str) -> Option<DateTime> {
     .ok()
 }
 
-/// Returns the user's time zone, or `None` if `TZ` names one that is not known.
-pub fn local_zone() -> Option<TimeZone> {
-    if let Ok(zone) = TimeZone::try_system()
-        && !zone.is_unknown()
-    {
-        return Some(zone);
-    }
-    let is_utc = std::env::var_os("TZ").is_none_or(|name| name == "UTC");
-    if is_utc { Some(TimeZone::UTC) } else { None }
+/// Returns the user's time zone. Each command calls this first, so that none reads or prints times in another zone.
+pub fn local_zone() -> Result<TimeZone, String> {
+    let zone = TimeZone::try_system().ok().filter(|zone| !zone.is_unknown());
+    let unknown = match (zone, std::env::var_os("TZ")) {
+        (Some(zone), _) => return Ok(zone),
+        // Unix defines that a system without a configured zone is in UTC.
+        (None, None) if !HAS_WINDOWS_RULES => return Ok(TimeZone::UTC),
+        (None, None) => "of the system".to_owned(),
+        (None, Some(name)) => format!("{name:?} in TZ"),
+    };
+    Err(format!("the time zone {unknown} is not known; set TZ to a name such as Europe/Berlin or UTC"))
+}
+
+/// Returns whether a dash follows the hour, as in `2026-03-14 10-15`. ISO 8601 takes the minutes of such a clock for an
+/// offset from UTC.
+pub fn has_dashed_clock(text: &str) -> bool {
+    let after_date = text.as_bytes().get("2026-03-14".len()..);
+    matches!(after_date, Some([b' ' | b'T' | b't', _, _, b'-', minutes @ ..]) if !minutes.contains(&b':'))
 }
 
 /// Returns whether the text has the form of a date and time, even if that is ambiguous or does not exist in the time
@@ -101,8 +112,11 @@ pub fn is_date(text: &str) -> bool {
 }
 
 /// Parses a time, or a duration before `now` such as `-2h` or `2h ago`, and returns it in milliseconds since 1970.
-/// `zone` is the user's time zone, or `None` if `TZ` names an unknown one. The error is a message for the user.
-pub fn time(text: &str, now: Timestamp, zone: Option<TimeZone>) -> Result<i64, String> {
+/// `zone` is the user's time zone. The error is a message for the user.
+pub fn time(text: &str, now: Timestamp, zone: &TimeZone) -> Result<i64, String> {
+    if has_dashed_clock(text) {
+        return Err("write the clock with colons, such as \"2026-01-02 15:04\"".to_owned());
+    }
     // A time with the name of its zone in brackets, such as `2026-01-02T15:04[Europe/Berlin]`.
     if let Some((_, name)) = text.strip_suffix(']').and_then(|text| text.split_once('[')) {
         let time = text.parse::<ZonedDateTime>().map_err(|error| format!("{error}; {WITH_OFFSET}"))?;
@@ -120,16 +134,14 @@ pub fn time(text: &str, now: Timestamp, zone: Option<TimeZone>) -> Result<i64, S
     }
     // A date, or a date and time, in the user's zone.
     if let Ok(time) = text.parse::<DateTime>() {
-        let zone =
-            zone.ok_or_else(|| format!("the time zone in TZ is not known; correct it, or {WITH_OFFSET}"))?;
-        return in_zone(time, &zone, "the local time zone");
+        return in_zone(time, zone, "the local time zone");
     }
     // A duration before now.
     if text.starts_with('-') || text.ends_with("ago") {
         // Both `-2h` and `2h ago` parse as a negative span, so it is added.
         let before = text.parse::<Span>().map_err(|error| error.to_string())?;
         // The zone determines the length of calendar units such as days.
-        let now = ZonedDateTime::new(now, zone.unwrap_or(TimeZone::UTC));
+        let now = ZonedDateTime::new(now, zone.clone());
         let time = now.checked_add(before).map_err(|error| error.to_string())?;
         return Ok(time.timestamp().as_millisecond());
     }
@@ -165,6 +177,7 @@ pub fn now_ms() -> i64 {
 pub struct Times(pub TimeZone);
 
 impl Times {
+    /// Uses the user's time zone, which the command has checked with [`local_zone`].
     pub fn local() -> Self {
         Times(TimeZone::system())
     }

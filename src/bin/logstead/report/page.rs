@@ -380,6 +380,5 @@ fn class(fate: &RetentionDecision) -> &'static str {
 
 /// Escapes text for HTML. Control characters become visible escapes.
 fn html(text: &str) -> String {
-    let text = output::text(text.as_bytes());
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+    html_escape::encode_double_quoted_attribute(&output::text(text.as_bytes())).into_owned()
 }

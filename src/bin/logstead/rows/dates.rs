@@ -4,28 +4,14 @@ use jiff::civil::{Date, DateTime, Time};
 use jiff::fmt::strtime::BrokenDownTime;
 use jiff::tz::TimeZone;
 
-/// The forms of a date. All are tried, so that a text that fits two of them is noticed.
-const DATES: [&str; 18] = [
-    "%Y-%m-%d",
-    "%Y/%m/%d",
-    "%Y.%m.%d",
-    "%d/%m/%Y",
-    "%m/%d/%Y",
-    "%d.%m.%Y",
-    "%m.%d.%Y",
-    "%d-%m-%Y",
-    "%m-%d-%Y",
-    "%d %b %Y",
-    "%d %B %Y",
-    "%d-%b-%Y",
-    "%d/%b/%Y",
-    "%b %d, %Y",
-    "%B %d, %Y",
-    "%b %d %Y",
-    "%B %d %Y",
-    "%Y-%b-%d",
-];
-const CLOCKS: [&str; 5] = ["%H:%M:%S%.f", "%H:%M:%S,%f", "%H:%M", "%I:%M:%S%.f %p", "%I:%M %p"];
+/// The forms of a date, between bars. All are tried, so that a text that fits two of them is noticed. Where dates have
+/// dots, the day comes before the month.
+const DATES: &str = "%Y-%m-%d|%Y/%m/%d|%Y.%m.%d|%d/%m/%Y|%m/%d/%Y|%d.%m.%Y|%d. %m. %Y|%d-%m-%Y|%m-%d-%Y|\
+    %d %b %Y|%d %B %Y|%d-%b-%Y|%d/%b/%Y|%b %d, %Y|%B %d, %Y|%b %d %Y|%B %d %Y|%Y-%b-%d";
+/// The forms of a month, which stands for its first day.
+const MONTHS: [&str; 6] = ["%Y-%m", "%Y/%m", "%m/%Y", "%b %Y", "%B %Y", "%b-%Y"];
+const CLOCKS: &str =
+    "%H:%M:%S%.f|%H:%M:%S,%f|%H:%M|%I:%M:%S%.f %p|%I:%M %p|%H-%M-%S%.f|%H-%M|%H.%M.%S%.f|%H.%M";
 const OFFSETS: [&str; 3] = ["%:z", "%z", "%:::z"];
 /// A year with fewer digits does not name its century, and can be taken for a day.
 const FIRST_YEAR: i16 = 1_000;
@@ -33,8 +19,11 @@ const FIRST_YEAR: i16 = 1_000;
 /// Returns the date and time in `text`, and its zone if it names one. The error continues a sentence about the text.
 pub(super) fn parse(text: &str) -> Result<(DateTime, Option<TimeZone>), String> {
     let text = in_usual_order(text);
-    let mut dates = DATES.iter().filter_map(|form| date(form, &text));
-    let Some((day, form, rest)) = dates.next() else { return Err(not_a_time()) };
+    let mut dates = DATES.split('|').filter_map(|form| date(form, &text));
+    let Some((day, form, rest)) = dates.next() else {
+        let first_day = MONTHS.iter().find_map(|form| month(form, &text)).ok_or_else(not_a_time)?;
+        return Ok((first_day.into(), None));
+    };
     let (clock, zone) = clock_and_zone(rest)?;
     if let Some((other_day, other_form, _)) = dates.find(|(other_day, ..)| *other_day != day) {
         let clock_form =
@@ -83,13 +72,18 @@ fn date<'t>(form: &'static str, text: &'t str) -> Option<(Date, &'static str, &'
     (!rest.starts_with(|c: char| c.is_ascii_digit())).then_some((day, form, rest))
 }
 
+fn month(form: &str, text: &str) -> Option<Date> {
+    let parsed = BrokenDownTime::parse(form, text).ok()?;
+    Date::new(parsed.year().filter(|year| *year >= FIRST_YEAR)?, parsed.month()?, 1).ok()
+}
+
 /// Parses what follows a date.
 fn clock_and_zone(text: &str) -> Result<(Time, Option<TimeZone>), String> {
     let text = text.trim_start_matches([' ', ',', 'T', ':', '_']);
     if text.is_empty() {
         return Ok((Time::midnight(), None));
     }
-    let clocks = CLOCKS.iter().filter_map(|form| prefix(form, text));
+    let clocks = CLOCKS.split('|').filter_map(|form| prefix(form, text));
     let longest = clocks.min_by_key(|(_, rest)| rest.len());
     let Some((parsed, rest)) = longest else { return Err(not_a_time()) };
     let clock = parsed.to_time().map_err(|_| not_a_time())?;

@@ -10,6 +10,7 @@ use serde::de::{Deserialize, Deserializer, Error as _, SeqAccess, Visitor};
 use super::json::fields;
 use super::lines::Lines;
 use super::{Layout, Notes, Refused, Row, refused};
+use crate::records::CSV_COLUMNS;
 
 /// The most headers that a record can have.
 const HEADERS_MAX: usize = 1_000;
@@ -38,8 +39,7 @@ pub(super) fn comes_next(lines: &mut Lines) -> Result<bool, Refused> {
 
 /// Returns whether a table has the columns that `read --format csv` prints.
 pub(super) fn is_table(layout: &Layout) -> bool {
-    const COLUMNS: [&str; 6] = ["partition", "offset", "time", "key", "headers", "value"];
-    layout.names.iter().flatten().take(COLUMNS.len()).eq(COLUMNS)
+    layout.names.iter().flatten().take(CSV_COLUMNS.len()).eq(CSV_COLUMNS)
 }
 
 /// The record that was read last.

@@ -1,155 +1,124 @@
-//! Splits a row of CSV into its fields, and joins fields to a row.
+//! Reads the fields of a row with the crate `csv`.
 //!
-//! Lenient CSV readers continue after a misplaced quote, and so join rows or drop characters. This one returns an error
-//! instead.
+//! That reader continues after a misplaced quote, and so joins rows or drops characters. Therefore it gets one row at a
+//! time, whose quotes were checked.
 
-use super::ROW_BYTES_MAX;
+use std::io::{self, Cursor};
+
+use csv::ByteRecord;
+use memchr::{memchr, memchr_iter};
+
+use super::lines::Lines;
+use super::{ROW_BYTES_MAX, Refused, refused};
 
 const FIELDS_MAX: usize = 65_536;
 
 pub(super) const QUOTES_ARE_TEXT: &str = "if quotes are ordinary text in this input, add --no-quotes";
 
-/// Where a line ends within its row.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum LineEnd {
-    EndOfRow,
-    /// A quoted field continues in the next line.
-    InsideQuotes,
-}
-
-/// The fields of one row.
+/// The fields of the row that was split last.
 pub(super) struct Fields {
+    reader: csv::Reader<Cursor<Vec<u8>>>,
+    pub(super) record: ByteRecord,
     separator: u8,
     has_quotes: bool,
-    /// The fields without their quotes, one after the other, and where each of them ends.
-    text: Vec<u8>,
-    ends: Vec<usize>,
-    quoted: Vec<bool>,
-    is_in_quotes: bool,
+}
+
+/// Where a line ends within its row.
+#[derive(Clone, Copy, PartialEq)]
+enum LineEnd {
+    EndOfRow,
+    InsideQuotes,
 }
 
 impl Fields {
     pub(super) fn new(separator: u8, has_quotes: bool) -> Fields {
+        let mut builder = csv::ReaderBuilder::new();
+        builder.has_headers(false).flexible(true).delimiter(separator).quoting(has_quotes);
         Fields {
+            reader: builder.from_reader(Cursor::default()),
+            record: ByteRecord::new(),
             separator,
             has_quotes,
-            text: Vec::new(),
-            ends: Vec::new(),
-            quoted: Vec::new(),
-            is_in_quotes: false,
         }
     }
 
-    pub(super) fn clear(&mut self) {
-        self.text.clear();
-        self.ends.clear();
-        self.quoted.clear();
-        self.is_in_quotes = false;
+    /// The text of the row.
+    pub(super) fn bytes(&self) -> &[u8] {
+        self.reader.get_ref().get_ref()
     }
 
-    /// Parses one line, including its line end, into fields of the current row.
-    pub(super) fn add_line(&mut self, mut rest: &[u8]) -> Result<LineEnd, String> {
-        if self.text.len() + rest.len() > ROW_BYTES_MAX {
-            return Err(format!(
-                "a quote is not closed within 32 MiB, the limit of a row; {QUOTES_ARE_TEXT}"
-            ));
+    /// Splits the row that begins in the current line into `self.record`, and moves to its last line.
+    pub(super) fn split(&mut self, lines: &mut Lines) -> Result<(), Refused> {
+        self.record.clear();
+        // The reader would skip an empty line, and take that for the end of its input.
+        if lines.content().is_empty() {
+            return Ok(());
         }
-        loop {
-            // Each iteration parses one field. Spaces before an opening quote are skipped.
-            if !self.is_in_quotes && self.has_quotes {
-                let spaces = rest.iter().take_while(|byte| **byte == b' ' && self.separator != b' ').count();
-                if let [b'"', inside @ ..] = &rest[spaces..] {
-                    rest = inside;
-                    self.is_in_quotes = true;
-                }
-            }
-            let is_quoted = self.is_in_quotes;
-            while self.is_in_quotes {
-                let (inside, after_quote) = split(rest, b'"');
-                self.text.extend_from_slice(inside);
-                match after_quote {
-                    None => return Ok(LineEnd::InsideQuotes),
-                    // A doubled quote stands for one quote.
-                    Some([b'"', after_quote @ ..]) => {
-                        self.text.push(b'"');
-                        rest = after_quote;
-                    }
-                    Some(after_quote) => {
-                        rest = after_quote;
-                        self.is_in_quotes = false;
-                    }
-                }
-            }
-            let (field, after_separator) = split(rest, self.separator);
-            self.end_field(field.trim_ascii_end(), is_quoted)?;
-            let Some(after_separator) = after_separator else { return Ok(LineEnd::EndOfRow) };
-            rest = after_separator;
+        let line = lines.number();
+        self.gather_row(lines)?;
+        self.reader.get_mut().get_mut().push(b'\n');
+        self.reader.get_mut().set_position(0);
+        self.reader.read_byte_record(&mut self.record).map_err(io::Error::from)?;
+        if self.record.len() > FIELDS_MAX {
+            return Err(refused(line, "it has more than 65,536 fields, the limit of a row"));
         }
-    }
-
-    /// Validates and completes the current field. `outside` is its text outside of quotes.
-    fn end_field(&mut self, outside: &[u8], is_quoted: bool) -> Result<(), String> {
-        let number = self.ends.len() + 1;
-        if is_quoted && !outside.is_empty() {
-            return Err(format!("field {number} has text after its closing quote; {QUOTES_ARE_TEXT}"));
-        }
-        if outside.contains(&b'\r') {
-            return Err(format!(
-                "field {number} has a carriage return outside of quotes; use one kind of line end"
-            ));
-        }
-        if number > FIELDS_MAX {
-            return Err("it has more than 65,536 fields, the limit of a row".to_owned());
-        }
-        self.text.extend_from_slice(outside);
-        self.ends.push(self.text.len());
-        self.quoted.push(is_quoted);
         Ok(())
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.ends.len()
-    }
-
-    pub(super) fn get(&self, column: usize) -> &[u8] {
-        let start = column.checked_sub(1).map_or(0, |before| self.ends[before]);
-        &self.text[start..self.ends[column]]
-    }
-
-    pub(super) fn is_quoted(&self, column: usize) -> bool {
-        self.quoted[column]
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        (0..self.len()).map(|column| self.get(column))
-    }
-}
-
-/// Splits `bytes` at the first occurrence of `byte`. The second part is `None` if there is none.
-fn split(bytes: &[u8], byte: u8) -> (&[u8], Option<&[u8]>) {
-    const LONG_LINE_BYTES: usize = 128;
-    // For a long line `contains` is many times faster than the loop.
-    if bytes.len() >= LONG_LINE_BYTES && !bytes.contains(&byte) {
-        return (bytes, None);
-    }
-    match bytes.iter().position(|other| *other == byte) {
-        Some(at) => (&bytes[..at], Some(&bytes[at + 1..])),
-        None => (bytes, None),
-    }
-}
-
-/// Appends a row as standard CSV, without a line end.
-pub(crate) fn write_row<'f>(row: &mut Vec<u8>, fields: impl Iterator<Item = &'f str>) {
-    for (i, field) in fields.enumerate() {
-        if i > 0 {
-            row.push(b',');
+    /// Makes the lines of one row the input of the reader.
+    fn gather_row(&mut self, lines: &mut Lines) -> Result<(), Refused> {
+        let line = lines.number();
+        self.reader.get_mut().get_mut().clear();
+        let mut end = self.add_line(lines.raw(), LineEnd::EndOfRow);
+        while end == Some(LineEnd::InsideQuotes) {
+            if !lines.advance()? {
+                return Err(Refused::OpenQuote { line });
+            }
+            if self.bytes().len() + lines.raw().len() > ROW_BYTES_MAX {
+                let why =
+                    format!("a quote is not closed within 32 MiB, the limit of a row; {QUOTES_ARE_TEXT}");
+                return Err(Refused::Rest { line, why });
+            }
+            end = self.add_line(lines.raw(), LineEnd::InsideQuotes);
         }
-        if field.bytes().any(|byte| matches!(byte, b',' | b'"' | b'\n' | b'\r')) {
-            row.push(b'"');
-            row.extend_from_slice(field.replace('"', "\"\"").as_bytes());
-            row.push(b'"');
-        } else {
-            row.extend_from_slice(field.as_bytes());
+        if end.is_some() {
+            return Ok(());
         }
+        let why = format!("a field has text after its closing quote; {QUOTES_ARE_TEXT}");
+        // A stray quote may have joined any number of valid rows, or the next lines may be the inside of a field.
+        let is_end_unknown = lines.number() > line || memchr_iter(b'"', lines.raw()).count() % 2 == 1;
+        Err(if is_end_unknown { Refused::Rest { line, why } } else { refused(line, why) })
+    }
+
+    /// Appends a line to the row, without the spaces outside the quotes of a field, as in `a, "b"`. `above` is the end
+    /// of the previous line. Returns `None` if text follows a closing quote.
+    fn add_line(&mut self, mut rest: &[u8], above: LineEnd) -> Option<LineEnd> {
+        let row = self.reader.get_mut().get_mut();
+        let is_padding = |byte: &&u8| **byte == b' ' && self.separator != b' ';
+        let mut is_in_quotes = above == LineEnd::InsideQuotes;
+        while self.has_quotes
+            && let Some(quote) = memchr(b'"', rest)
+        {
+            row.extend_from_slice(&rest[..quote]);
+            rest = &rest[quote + 1..];
+            if !is_in_quotes {
+                // Only at the start of a field does a quote open it. Elsewhere it is text, as in `5" disk`.
+                let unpadded = row.len() - row.iter().rev().take_while(is_padding).count();
+                is_in_quotes = row[..unpadded].last().is_none_or(|byte| *byte == self.separator);
+                row.truncate(if is_in_quotes { unpadded } else { row.len() });
+            } else if let Some(after_doubled_quote) = rest.strip_prefix(b"\"") {
+                row.push(b'"');
+                rest = after_doubled_quote;
+            } else {
+                is_in_quotes = false;
+                rest = &rest[rest.iter().take_while(is_padding).count()..];
+                if rest.first().is_some_and(|byte| ![self.separator, b'\r', b'\n'].contains(byte)) {
+                    return None;
+                }
+            }
+            row.push(b'"');
+        }
+        row.extend_from_slice(rest);
+        Some(if is_in_quotes { LineEnd::InsideQuotes } else { LineEnd::EndOfRow })
     }
 }

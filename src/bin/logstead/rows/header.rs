@@ -3,9 +3,9 @@
 //! The header is the first row, unless there is evidence for a title above it. Ambiguous input is refused, and the
 //! error names the option that resolves it.
 
-use super::fields::{Fields, LineEnd};
+use super::fields::{Fields, QUOTES_ARE_TEXT};
 use super::lines::Lines;
-use super::{Layout, Notes, Reading, Refused, WHOLE_INPUT, refused};
+use super::{Format, Layout, Notes, Reading, Refused, WHOLE_INPUT, refused};
 use crate::output::short;
 
 /// This many lines are examined, or fewer if they have this many bytes.
@@ -25,6 +25,7 @@ pub(crate) struct Dialect {
     pub(crate) likely_separator: Option<u8>,
     pub(crate) has_header: Option<bool>,
     pub(crate) no_quotes: bool,
+    pub(crate) trims: bool,
 }
 
 /// A non-empty row among the first lines.
@@ -72,39 +73,38 @@ pub(super) fn is_figure(field: &str) -> bool {
 struct Split {
     separator: u8,
     rows: Vec<HeadRow>,
-    /// The first line of a row at the end whose quotes are not closed.
-    open_row_line: Option<u64>,
 }
 
 impl Split {
     /// Parses the lines that were read ahead, from the index `from` on, with `separator`. Empty rows are dropped.
     fn new(lines: &Lines, from: usize, separator: u8, dialect: &Dialect) -> Split {
+        let head = lines.ahead().iter().skip(from).flatten().copied().collect();
+        let mut head = Lines::of_part(head, lines.number() + from as u64, Format::Csv);
         let mut fields = Fields::new(separator, !dialect.no_quotes);
         let mut rows = Vec::new();
-        let mut open_row_line = None;
         let mut is_below_empty_row = false;
-        for (number, text) in (lines.number() + 1..).zip(lines.ahead()).skip(from) {
-            // A row continues over several lines while a quote is open.
-            let line = *open_row_line.get_or_insert(number);
-            let fault = match fields.add_line(text) {
-                Ok(LineEnd::InsideQuotes) => continue,
-                Ok(LineEnd::EndOfRow) => None,
-                Err(why) => Some(why),
+        while head.advance().unwrap_or(false) {
+            let line = head.number();
+            head.drop_file_marks();
+            let fault = match fields.split(&mut head) {
+                // The rest of the row may follow the lines that were read ahead.
+                Err(Refused::OpenQuote { .. }) if !rows.is_empty() => break,
+                Err(Refused::OpenQuote { .. }) => Some(format!("a quote is never closed; {QUOTES_ARE_TEXT}")),
+                Err(Refused::Text { why, .. } | Refused::Rest { why, .. }) => Some(why),
+                _ => None,
             };
             let name = |field: &[u8]| {
                 String::from_utf8_lossy(&field[..field.len().min(NAME_BYTES)]).trim().to_owned()
             };
-            let names = if fault.is_none() { fields.iter().map(name).collect() } else { Vec::new() };
-            let row = HeadRow { line, end: number + 1, fields: names, fault, is_below_empty_row };
-            let is_empty = row.fault.is_none() && row.filled() == 0;
-            is_below_empty_row = is_empty;
-            if !is_empty {
+            let names = if fault.is_none() { fields.record.iter().map(name).collect() } else { Vec::new() };
+            let end = head.number() + 1;
+            let row = HeadRow { line, end, fields: names, fault, is_below_empty_row };
+            is_below_empty_row = row.fault.is_none() && row.filled() == 0;
+            if !is_below_empty_row {
                 rows.push(row);
             }
-            fields.clear();
-            open_row_line = None;
         }
-        Split { separator, rows, open_row_line }
+        Split { separator, rows }
     }
 }
 
@@ -201,6 +201,8 @@ pub(super) fn read(
 /// Detects the layout from the lines that were read ahead. Also returns the line of the first data row.
 fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
     let dialect = &reading.dialect;
+    // No advice on separators would help with a file that is no text.
+    lines.ahead().front().map(|first| lines.as_text(first, lines.number() + 1)).transpose()?;
     // Spreadsheets accept a first line that names the separator.
     let declared_separator = match lines.ahead().front().map(|line| line.trim_ascii_end()) {
         Some([b's', b'e', b'p', b'=', separator]) if separator.is_ascii_punctuation() => Some(*separator),
@@ -386,10 +388,8 @@ fn choose<'s>(starts: &[Start<'s>], reading: &Reading) -> Result<Option<Start<'s
 
 /// Returns the error for input whose first row cannot be read.
 fn no_row(splits: &[Split]) -> Refused {
-    let fault = |split: &Split| match (split.rows.first(), split.open_row_line) {
-        (Some(row), _) => Some(refused(row.line, row.fault.clone()?)),
-        (None, line) => Some(Refused::OpenQuote { line: line? }),
-    };
+    let fault =
+        |split: &Split| split.rows.first().and_then(|row| Some(refused(row.line, row.fault.clone()?)));
     let empty = || refused(WHOLE_INPUT, "it is empty: a CSV file begins with the names of its columns");
     splits.iter().find_map(fault).unwrap_or_else(empty)
 }

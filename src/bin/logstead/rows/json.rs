@@ -43,12 +43,33 @@ impl Objects {
     fn row<'a>(&'a mut self, value: &'a str) -> Result<Row<'a>, String> {
         let [key_name, time_name] = self.names.each_ref().map(Option::as_deref);
         let [key, time] = fields(value, [key_name, time_name].map(Option::unwrap_or_default))?;
-        let text =
-            |name: &str, field: Option<&str>| text_of(field.ok_or(format!("it has no field {name:?}"))?);
-        self.key = key_name.map(|name| text(name, key)).transpose()?;
-        let time_ms = time_name.map(|name| self.times.time_of(&text(name, time)?)).transpose()?;
+        let field = |name: &str, found: Option<&'a str>| {
+            found.or_else(|| nested(value, name)).ok_or_else(|| format!("it has no field {name:?}"))
+        };
+        self.key = key_name.map(|name| text_of(field(name, key)?)).transpose()?;
+        let time = time_name.map(|name| time_text(field(name, time)?)).transpose()?;
+        let time_ms = self.times.read(time.as_deref())?;
         Ok(Row::of_text(value, self.key.as_deref(), time_ms))
     }
+}
+
+/// Returns the JSON text of the field that a path such as `meta.at` names. A name in it can contain dots too.
+fn nested<'t>(object: &'t str, path: &str) -> Option<&'t str> {
+    let field = |object, name| fields(object, [name]).ok()?[0];
+    path.match_indices('.').find_map(|(dot, _)| {
+        let (inner, rest) = (field(object, &path[..dot])?, &path[dot + 1..]);
+        field(inner, rest).or_else(|| nested(inner, rest))
+    })
+}
+
+/// Like [`text_of`], but unwraps the dates of MongoDB's extended JSON, whose numbers are always milliseconds.
+fn time_text(json: &str) -> Result<String, String> {
+    let Some(Ok([Some(date)])) = json.starts_with('{').then(|| fields(json, ["$date"])) else {
+        return text_of(json);
+    };
+    let text = text_of(nested(json, "$date.$numberLong").unwrap_or(date))?;
+    let time = text.parse().ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    Ok(time.map_or(text, |time| time.to_string()))
 }
 
 /// Converts a JSON value to the text of a key or a time: the content of a string, an empty text for `null`, and compact

@@ -1,6 +1,7 @@
 //! The columns of a table.
 
-use super::fields::Fields;
+use csv::ByteRecord;
+
 use super::{Refused, refused};
 
 /// How the rows of a table are read.
@@ -24,7 +25,7 @@ impl Layout {
 
     /// Returns whether a row is the header again, as in files that were joined. It is an error if the row has the
     /// names in another order, or if it may as well be data.
-    pub(super) fn is_header_again(&self, row: &Fields, line: u64) -> Result<bool, Refused> {
+    pub(super) fn is_header_again(&self, row: &ByteRecord, line: u64) -> Result<bool, Refused> {
         let Some(names) = &self.names else { return Ok(false) };
         if row.len() < self.width || !row.iter().all(|field| self.is_name(field) || field.is_empty()) {
             return Ok(false);

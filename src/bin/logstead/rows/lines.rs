@@ -1,9 +1,18 @@
-//! Splits the input into lines of limited length, and counts them.
+//! Decodes the input, splits it into lines of limited length, and counts them.
 
 use std::collections::VecDeque;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use super::{Refused, refused};
+use encoding_rs::{Encoding, UTF_8};
+use encoding_rs_io::DecodeReaderBytesBuilder;
+use memchr::{memchr, memchr2};
+
+use super::{Format, Reading, Refused, refused};
+
+const BUFFER_BYTES: usize = 1 << 16;
+
+pub(super) const NO_TEXT: &str = "not text in a known encoding; unpack a compressed file, save a workbook as CSV, \
+    and save other text as UTF-8, or name the code page in which it was saved with --encoding";
 
 /// The limit on the size of a row. Without it, input without line ends or with an unclosed quote would be read into
 /// memory as a whole.
@@ -11,6 +20,10 @@ pub(crate) const ROW_BYTES_MAX: usize = 32 << 20;
 
 pub(super) struct Lines {
     reader: BufReader<Box<dyn Read>>,
+    /// See [`Format::other_line_end`].
+    other_end: u8,
+    /// Whether the text comes from a decoder, which replaces what it cannot read by U+FFFD.
+    is_converted: bool,
     /// The lines that [`Lines::look_ahead`] has read, and [`Lines::advance`] has not reached.
     ahead: VecDeque<Vec<u8>>,
     line: Vec<u8>,
@@ -19,18 +32,34 @@ pub(super) struct Lines {
 }
 
 impl Lines {
-    /// `above` is the number of lines before the input.
-    pub(super) fn new(input: Box<dyn Read>, above: u64) -> Lines {
-        let reader = BufReader::with_capacity(1 << 16, input);
-        Lines { reader, ahead: VecDeque::new(), line: Vec::new(), number: above, bytes: 0 }
+    /// Reads UTF-8 text that is preceded by `above` lines.
+    pub(super) fn of_part(part: Vec<u8>, above: u64, format: Format) -> Lines {
+        Lines { number: above, ..Lines::new(Box::new(Cursor::new(part)), format) }
+    }
+
+    /// Reads text in the encoding that its byte-order mark names, or else the user, or else in UTF-8.
+    pub(super) fn decoding(input: impl Read + 'static, reading: &Reading) -> io::Result<Lines> {
+        let mut input = BufReader::with_capacity(BUFFER_BYTES, input);
+        let unmarked = (reading.encoding.unwrap_or(UTF_8), 0);
+        let (encoding, mark_bytes) = Encoding::for_bom(input.fill_buf()?).unwrap_or(unmarked);
+        input.consume(mark_bytes);
+        if encoding == UTF_8 {
+            return Ok(Lines::new(Box::new(input), reading.format));
+        }
+        let text = DecodeReaderBytesBuilder::new().encoding(Some(encoding)).build(input);
+        Ok(Lines { is_converted: true, ..Lines::new(Box::new(text), reading.format) })
+    }
+
+    fn new(input: Box<dyn Read>, format: Format) -> Lines {
+        let (reader, ahead) = (BufReader::with_capacity(BUFFER_BYTES, input), VecDeque::new());
+        let other_end = format.other_line_end();
+        Lines { reader, other_end, is_converted: false, ahead, line: Vec::new(), number: 0, bytes: 0 }
     }
 
     /// Moves to the next line. Returns `false` if there is none.
     pub(super) fn advance(&mut self) -> Result<bool, Refused> {
-        match self.ahead.pop_front() {
-            Some(line) => self.line = line,
-            None => read_line(&mut self.reader, &mut self.line, self.number + 1)?,
-        }
+        let buffer = std::mem::take(&mut self.line);
+        self.line = self.ahead.pop_front().map_or_else(|| self.read_line(buffer), Ok)?;
         self.number += u64::from(!self.line.is_empty());
         self.bytes = self.bytes.saturating_add(self.line.len());
         Ok(!self.line.is_empty())
@@ -54,7 +83,7 @@ impl Lines {
     pub(super) fn drop_file_marks(&mut self) {
         const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
         const END_OF_FILE: &[u8] = b"\x1a";
-        if self.line.starts_with(BYTE_ORDER_MARK) {
+        while self.line.starts_with(BYTE_ORDER_MARK) {
             self.line.drain(..BYTE_ORDER_MARK.len());
         }
         if self.line == END_OF_FILE {
@@ -64,8 +93,7 @@ impl Lines {
 
     /// Adds a line to [`Lines::ahead`]. Returns `false` if there is none.
     pub(super) fn look_ahead(&mut self) -> Result<bool, Refused> {
-        let mut line = Vec::new();
-        read_line(&mut self.reader, &mut line, self.number + self.ahead.len() as u64 + 1)?;
+        let line = self.read_line(Vec::new())?;
         if line.is_empty() {
             return Ok(false);
         }
@@ -79,7 +107,7 @@ impl Lines {
 
     /// Returns whether reading one more line may block.
     pub(super) fn may_wait(&self) -> bool {
-        !self.reader.buffer().contains(&b'\n')
+        memchr2(b'\n', self.other_end, self.reader.buffer()).is_none()
     }
 
     /// The number of the current line, counted from 1.
@@ -99,29 +127,45 @@ impl Lines {
 
     /// The current line without its end.
     pub(super) fn content(&self) -> &[u8] {
-        self.line.strip_suffix(b"\n").map_or(&self.line, |line| line.strip_suffix(b"\r").unwrap_or(line))
+        let line = self.line.strip_suffix(b"\n").unwrap_or(&self.line);
+        line.strip_suffix(b"\r").unwrap_or(line)
     }
 
     pub(super) fn text(&self) -> Result<&str, Refused> {
-        str::from_utf8(self.content()).map_err(|error| refused(self.number, not_utf_8(error.valid_up_to())))
+        self.as_text(self.content(), self.number)
     }
-}
 
-fn read_line(reader: &mut impl BufRead, line: &mut Vec<u8>, number: u64) -> Result<(), Refused> {
-    line.clear();
-    let read = reader.take(ROW_BYTES_MAX as u64).read_until(b'\n', line);
-    let unreadable = |why: String| Refused::Rest { line: number, why };
-    if read.map_err(|error| unreadable(error.to_string()))? == ROW_BYTES_MAX && !line.ends_with(b"\n") {
-        return Err(unreadable(
-            "it is longer than 32 MiB, the limit of a row; is this a text file?".to_owned(),
-        ));
+    /// Checks that the bytes of a row that begins in `line` are text. Zero bytes are not, although they are UTF-8: they
+    /// come from a binary file, or from UTF-16 without a byte-order mark.
+    pub(super) fn as_text<'b>(&self, bytes: &'b [u8], line: u64) -> Result<&'b str, Refused> {
+        let is_broken = |text: &str| self.is_converted && text.contains(char::REPLACEMENT_CHARACTER);
+        match str::from_utf8(bytes) {
+            Ok(text) if memchr(0, bytes).is_none() && !is_broken(text) => Ok(text),
+            // A binary file has no lines, so none of it may be stored.
+            _ if line == 1 && bytes.iter().any(|byte| *byte < b'\t') => Err(Refused::NoText),
+            _ => Err(refused(line, NO_TEXT)),
+        }
     }
-    Ok(())
-}
 
-pub(super) fn not_utf_8(at: usize) -> String {
-    format!(
-        "not UTF-8 at byte {}; save the file as UTF-8, or convert it with iconv -f WINDOWS-1252 -t UTF-8 FILE",
-        at + 1
-    )
+    /// Reads the next line with its end into `line`, which stays empty at the end of the input.
+    fn read_line(&mut self, mut line: Vec<u8>) -> Result<Vec<u8>, Refused> {
+        let number = self.number + self.ahead.len() as u64 + 1;
+        let unreadable = |why: String| Refused::Rest { line: number, why };
+        line.clear();
+        while !line.ends_with(b"\n") {
+            let buffer = self.reader.fill_buf().map_err(|error| unreadable(error.to_string()))?;
+            // After a carriage return that ends the line, only a line feed belongs to it.
+            if buffer.is_empty() || (line.last() == Some(&self.other_end) && buffer[0] != b'\n') {
+                break;
+            }
+            let bytes = memchr2(b'\n', self.other_end, buffer).map_or(buffer.len(), |end| end + 1);
+            if line.len() + bytes > ROW_BYTES_MAX {
+                let why = "it is longer than 32 MiB, the limit of a row; is this a text file?";
+                return Err(unreadable(why.to_owned()));
+            }
+            line.extend_from_slice(&buffer[..bytes]);
+            self.reader.consume(bytes);
+        }
+        Ok(line)
+    }
 }

@@ -5,7 +5,6 @@
 
 mod dates;
 mod doubts;
-mod encoding;
 mod export;
 mod fields;
 mod header;
@@ -17,17 +16,15 @@ mod table;
 mod times;
 
 use std::fmt;
-use std::io::{self, Cursor, Read};
+use std::io::{self, Read};
 
 pub(crate) use doubts::Doubts;
-pub(crate) use encoding::check_unconverted;
-pub(crate) use fields::write_row;
 pub(crate) use header::Dialect;
 pub(crate) use json::compact;
 pub(crate) use layout::Layout;
 pub(crate) use lines::ROW_BYTES_MAX;
 pub(crate) use notes::Notes;
-pub(crate) use times::TimeFormat;
+pub(crate) use times::time_format;
 
 use lines::Lines;
 
@@ -44,6 +41,14 @@ pub(crate) enum Format {
     Records,
 }
 
+impl Format {
+    /// Returns the byte that ends a line besides the line feed. A plain line can contain carriage returns, as the log
+    /// of a progress bar does, so it has no other.
+    pub(crate) fn other_line_end(self) -> u8 {
+        if self == Format::Lines { b'\n' } else { b'\r' }
+    }
+}
+
 /// The user's options for parsing the input.
 #[derive(Clone, Debug)]
 pub(crate) struct Reading {
@@ -53,8 +58,9 @@ pub(crate) struct Reading {
     /// The columns or fields with the key and the time of a row.
     pub(crate) key: Option<String>,
     pub(crate) time: Option<String>,
-    pub(crate) time_format: Option<TimeFormat>,
+    pub(crate) time_format: Option<String>,
     pub(crate) skip_lines: Option<u64>,
+    pub(crate) encoding: Option<&'static encoding_rs::Encoding>,
     pub(crate) dialect: Dialect,
 }
 
@@ -70,6 +76,7 @@ impl Reading {
             time: None,
             time_format: None,
             skip_lines: None,
+            encoding: None,
             dialect,
         }
     }
@@ -124,6 +131,8 @@ pub(crate) enum Refused {
     OtherOrder { line: u64 },
     /// The input ends inside the quotes of a row that begins in this line.
     OpenQuote { line: u64 },
+    /// The first line is that of a binary file, or of UTF-16 without a byte-order mark.
+    NoText,
     /// The operating system returned an error.
     Io(io::Error),
 }
@@ -140,6 +149,7 @@ impl fmt::Display for Refused {
             Refused::OpenQuote { line } => {
                 write!(f, "line {line}: a quote is never closed; {}", fields::QUOTES_ARE_TEXT)
             }
+            Refused::NoText => write!(f, "it is {}", lines::NO_TEXT),
             Refused::Io(error) => write!(f, "{error}"),
         }
     }
@@ -153,6 +163,14 @@ impl From<io::Error> for Refused {
 
 pub(crate) fn refused(line: u64, why: impl Into<String>) -> Refused {
     Refused::Text { line, why: why.into() }
+}
+
+/// How much of the input was read.
+pub(crate) struct Consumed {
+    /// The number of the last line that was read.
+    pub(crate) last_line: u64,
+    /// The bytes up to its end.
+    pub(crate) bytes: usize,
 }
 
 /// The rows of the input, one after the other.
@@ -175,17 +193,17 @@ enum Parser {
 impl Rows {
     /// Reads a whole file, in any encoding that it may have.
     pub(crate) fn of_file(input: impl Read + 'static, reading: &Reading) -> Result<Rows, Refused> {
-        Rows::begin(Lines::new(encoding::decoded(input)?, 0), reading, Arrival::Whole)
+        Rows::begin(Lines::decoding(input, reading)?, reading, Arrival::Whole)
     }
 
     /// Reads the output of a program that is still writing. It blocks for no more lines than it needs.
     pub(crate) fn of_stream(input: impl Read + 'static, reading: &Reading) -> Result<Rows, Refused> {
-        Rows::begin(Lines::new(encoding::decoded(input)?, 0), reading, Arrival::Stream)
+        Rows::begin(Lines::decoding(input, reading)?, reading, Arrival::Stream)
     }
 
     /// Reads the first chunk of a UTF-8 file, including its title and header.
     pub(crate) fn of_first_part(part: Vec<u8>, reading: &Reading) -> Result<Rows, Refused> {
-        Rows::begin(Lines::new(Box::new(Cursor::new(part)), 0), reading, Arrival::Chunks)
+        Rows::begin(Lines::of_part(part, 0, reading.format), reading, Arrival::Chunks)
     }
 
     /// Reads a later chunk of a file, which is preceded by `above` lines. `layout` is that of the first chunk.
@@ -195,11 +213,7 @@ impl Rows {
         reading: &Reading,
         layout: Option<Layout>,
     ) -> Rows {
-        Rows::with(
-            Lines::new(Box::new(Cursor::new(part)), above),
-            reading,
-            Notes { layout, ..Notes::default() },
-        )
+        Rows::with(Lines::of_part(part, above, reading.format), reading, Notes { layout, ..Notes::default() })
     }
 
     /// Creates the reader of the rows. Skips the lines of `--skip-lines` and, for CSV, detects and consumes the header.
@@ -230,10 +244,11 @@ impl Rows {
     fn with(lines: Lines, reading: &Reading, notes: Notes) -> Rows {
         let parser = match (&notes.layout, reading.format) {
             (Some(layout), _) => Parser::Table(Box::new(table::Table::new(layout.clone(), reading))),
-            (None, _) if notes.is_export => Parser::Export(export::Export::default()),
+            (None, format) if notes.is_export || format == Format::Records => {
+                Parser::Export(Default::default())
+            }
             (None, Format::Jsonl) => Parser::Objects(Box::new(json::Objects::new(reading))),
-            (None, Format::Records) => Parser::Export(export::Export::default()),
-            (None, Format::Lines | Format::Csv) => Parser::Lines,
+            (None, _) => Parser::Lines,
         };
         Rows { lines, parser, notes, doubts: Doubts::default(), has_header: false }
     }
@@ -243,9 +258,7 @@ impl Rows {
     pub(crate) fn next(&mut self) -> Result<Option<(u64, Row<'_>)>, Refused> {
         let Rows { lines, parser, notes, doubts, has_header } = self;
         match parser {
-            Parser::Lines if !lines.advance()? => Ok(None),
-            // A plain line has no key and no timestamp.
-            Parser::Lines => Ok(Some((lines.number(), Row::of_text(lines.text()?, None, None)))),
+            Parser::Lines => plain_line(lines),
             Parser::Table(table) => table.next(lines, notes).inspect(|next| {
                 if let Some((line, row)) = next {
                     doubts.see(*line, row.value.unwrap_or_default(), *has_header);
@@ -256,9 +269,8 @@ impl Rows {
         }
     }
 
-    /// Returns the number of the last line that was read, and the bytes up to its end.
-    pub(crate) fn read_so_far(&self) -> (u64, usize) {
-        (self.lines.number(), self.lines.bytes())
+    pub(crate) fn consumed(&self) -> Consumed {
+        Consumed { last_line: self.lines.number(), bytes: self.lines.bytes() }
     }
 
     /// Counts the row that was just refused as left out, and returns the words that tell the user so.
@@ -278,8 +290,25 @@ impl Rows {
     }
 }
 
+/// Returns the next line as a row without a key and a time.
+fn plain_line(lines: &mut Lines) -> Result<Option<(u64, Row<'_>)>, Refused> {
+    if !lines.advance()? {
+        return Ok(None);
+    }
+    let text = lines.text()?;
+    if lines.number() == 1 && !lines.raw().ends_with(b"\n") && text.contains('\r') {
+        return Err(refused(
+            WHOLE_INPUT,
+            "it has carriage returns but no line feed; save it with line feeds",
+        ));
+    }
+    Ok(Some((lines.number(), Row::of_text(text, None, None))))
+}
+
 #[cfg(test)]
 mod tests {
+    use std::io::Cursor;
+
     use super::*;
 
     fn values(text: String) -> Result<Vec<(u64, String)>, Refused> {
@@ -290,6 +319,30 @@ mod tests {
             values.push((line, format!("{value:?} {key:?}")));
         }
         Ok(values)
+    }
+
+    /// A pipe that delivers a byte-order mark, and then single bytes.
+    struct ByteByByte(Cursor<Vec<u8>>);
+
+    impl Read for ByteByByte {
+        fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+            let bytes = if self.0.position() == 0 { 3 } else { 1 };
+            self.0.by_ref().take(bytes).read(into)
+        }
+    }
+
+    #[test]
+    fn a_text_that_arrives_byte_by_byte_is_read_like_a_whole_one() {
+        let marked = "\u{feff}a;b\r\ngröße;\"🙂\r\n\"\r\n1;2";
+        let utf_16 = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect();
+        for bytes in [marked.into(), utf_16(u16::to_le_bytes), utf_16(u16::to_be_bytes)] {
+            let input = ByteByByte(Cursor::new(bytes));
+            let mut rows = Rows::of_stream(input, &Reading::of(Format::Csv)).unwrap();
+            for (line, value) in [(2, "größe,\"🙂\r\n\""), (4, "1,2")] {
+                assert_eq!(rows.next().unwrap(), Some((line, Row::of_text(value, None, None))));
+            }
+            assert_eq!(rows.next().unwrap(), None);
+        }
     }
 
     /// Rows without quotes take a shorter way through the code.

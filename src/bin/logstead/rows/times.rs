@@ -3,7 +3,6 @@
 //! The private functions return errors that continue a sentence about the text, such as "is not a time".
 
 use std::ops::Range;
-use std::str::FromStr;
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
@@ -27,44 +26,20 @@ const DAY_DIGITS: usize = 8;
 /// The digits of milliseconds since the year 2001. No date has as many.
 const MILLISECOND_DIGITS: usize = 13;
 
-/// What `--time-format` says.
-#[derive(Clone, Debug)]
-pub(crate) enum TimeFormat {
-    Seconds,
-    Milliseconds,
-    /// A pattern of `strptime`.
-    Pattern(String),
-}
-
-impl FromStr for TimeFormat {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match text {
-            "seconds" => Ok(TimeFormat::Seconds),
-            "milliseconds" => Ok(TimeFormat::Milliseconds),
-            _ if text.contains('%') => Ok(TimeFormat::Pattern(text.to_owned())),
-            _ => Err("write seconds, milliseconds, or a pattern such as '%d/%m/%Y %H:%M'"),
-        }
-    }
-}
-
-impl TimeFormat {
-    pub(crate) fn as_str(&self) -> &str {
-        match self {
-            TimeFormat::Seconds => "seconds",
-            TimeFormat::Milliseconds => "milliseconds",
-            TimeFormat::Pattern(pattern) => pattern,
-        }
-    }
+/// Checks the value of `--time-format`.
+pub(crate) fn time_format(text: &str) -> Result<String, &'static str> {
+    let is_format = matches!(text, "seconds" | "milliseconds") || text.contains('%');
+    is_format
+        .then(|| text.to_owned())
+        .ok_or("write seconds, milliseconds, or a pattern such as '%d/%m/%Y %H:%M'")
 }
 
 /// The column or the JSON field with the times.
 pub(super) struct TimeColumn {
     name: String,
-    format: Option<TimeFormat>,
-    /// The zone of times without an offset. `None` if `TZ` names an unknown one, or if the rows have no times.
-    zone: Option<TimeZone>,
+    format: Option<String>,
+    /// The zone of times without an offset.
+    zone: TimeZone,
     /// A direct-mapped cache of recently parsed texts and their times. In most files many rows have the same time.
     cache: [(String, i64); 16],
 }
@@ -74,7 +49,7 @@ impl TimeColumn {
         TimeColumn {
             name: reading.time.clone().unwrap_or_default(),
             format: reading.time_format.clone(),
-            zone: reading.time.as_ref().and_then(|_| when::local_zone()),
+            zone: when::Times::local().0,
             cache: Default::default(),
         }
     }
@@ -92,7 +67,7 @@ impl TimeColumn {
     }
 
     /// Like [`TimeColumn::read`], without the cache.
-    pub(super) fn time_of(&self, text: &str) -> Result<i64, String> {
+    fn time_of(&self, text: &str) -> Result<i64, String> {
         let why = match self.parse(text.trim()) {
             Ok(ms @ 0..) => return Ok(ms),
             Ok(_) => "is before 1970, and no record can have such a time".to_owned(),
@@ -102,25 +77,27 @@ impl TimeColumn {
     }
 
     fn parse(&self, text: &str) -> Result<i64, String> {
-        match (&self.format, Number::of(text)) {
+        match (self.format.as_deref(), Number::of(text)) {
             (None, Some(number)) => self.number(&number),
             (None, None) => self.date(text),
-            (Some(TimeFormat::Pattern(pattern)), _) => self.by_pattern(pattern, text),
-            (Some(TimeFormat::Seconds), Some(number)) => before_2400(number.seconds_as_ms()),
-            (Some(TimeFormat::Milliseconds), Some(number)) => before_2400(number.whole),
-            (Some(unit), None) => Err(format!("is not a number of {}", unit.as_str())),
+            (Some("seconds"), Some(number)) => before_2400(number.seconds_as_ms()),
+            (Some("milliseconds"), Some(number)) => before_2400(number.whole),
+            (Some(unit @ ("seconds" | "milliseconds")), None) => Err(format!("is not a number of {unit}")),
+            (Some(pattern), _) => self.by_pattern(pattern, text),
         }
     }
 
     fn date(&self, text: &str) -> Result<i64, String> {
-        if let Ok(time) = text.parse::<Timestamp>() {
+        let may_be_iso = !when::has_dashed_clock(text);
+        if may_be_iso && let Ok(time) = text.parse::<Timestamp>() {
             return Ok(time.as_millisecond());
         }
         // A `DateTime` would ignore the name of a zone in brackets.
         if matches!(text.as_bytes(), [.., b']']) && when::is_date(text) {
-            return when::time(text, Timestamp::UNIX_EPOCH, None).map_err(|why| format!("is refused: {why}"));
+            let time = when::time(text, Timestamp::UNIX_EPOCH, &self.zone);
+            return time.map_err(|why| format!("is refused: {why}"));
         }
-        if let Ok(time) = text.parse::<DateTime>() {
+        if may_be_iso && let Ok(time) = text.parse::<DateTime>() {
             return self.in_zone(time, None);
         }
         let (time, zone) = dates::parse(text)?;
@@ -175,7 +152,12 @@ impl TimeColumn {
             parsed.set_month(parsed.month().or(Some(1))).map_err(misfit)?;
             parsed.set_day(Some(1)).map_err(misfit)?;
         }
-        if parsed.timestamp().is_some() || parsed.offset().is_some() {
+        // The timestamp of `%s` lacks the fraction that follows it.
+        if let Some(time) = parsed.timestamp() {
+            let fraction_ms = i64::from(parsed.subsec_nanosecond().unwrap_or(0) / 1_000_000);
+            return Ok(time.as_second() * 1_000 + fraction_ms);
+        }
+        if parsed.offset().is_some() {
             return Ok(parsed.to_timestamp().map_err(misfit)?.as_millisecond());
         }
         let zone = parsed.iana_time_zone().map(TimeZone::get).transpose().map_err(misfit)?;
@@ -184,10 +166,7 @@ impl TimeColumn {
 
     /// Converts a time in the zone that its text names, or else in the user's.
     fn in_zone(&self, time: DateTime, named: Option<&TimeZone>) -> Result<i64, String> {
-        let Some(zone) = named.or(self.zone.as_ref()) else {
-            return Err("has no offset, and the time zone in TZ is not known; correct TZ".to_owned());
-        };
-        let instants = zone.to_ambiguous_timestamp(time);
+        let instants = named.unwrap_or(&self.zone).to_ambiguous_timestamp(time);
         if instants.is_ambiguous() {
             return Err(
                 "occurs twice or not at all in its time zone, because the clocks change; write it with its \
@@ -293,8 +272,8 @@ mod tests {
     const MS: i64 = 1_773_480_600_000;
 
     fn read(text: &str, format: Option<&str>) -> Result<i64, String> {
-        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").ok();
-        let format = format.map(|format| format.parse().unwrap());
+        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        let format = format.map(str::to_owned);
         TimeColumn { name: "at".to_owned(), format, zone, cache: Default::default() }.time_of(text)
     }
 
@@ -305,7 +284,8 @@ mod tests {
             Sat Mar 14 09:30:00 UTC 2026|Sat Mar 14 10:30:00 2026|Sat Mar 14 2026 10:30:00 GMT+0100 (Mitteleuropa)|\
             14/Mar/2026:09:30:00 +0000|14.03.2026 10:30|3/14/2026 10:30:00 AM|3/14/2026 9:30\u{202f}PM +12:00|\
             Saturday, March 14, 2026 10:30 am|14-MAR-2026 10:30|2026-03-14T18:30[+09:00]|20260314103000|\
-            20260314T093000Z|1773480600|1773480600000|1773480600000.0|1773480600000000|1773480600000000000";
+            2026-03-14 10-30|2026-03-14_10-30-00|2026-03-14T09-30-00Z|14.3.2026 10.30|14. 3. 2026 10:30|\
+            2026-03-14T04:30-05|20260314T093000Z|1773480600|1773480600000|1773480600000.0|1773480600000000|1773480600000000000";
         let with_fraction = "1773480600.25|1773480600,2509|20260314103000250|20260314103000.25|\
             2026-03-14 09:30:00.25 UTC|2026/03/14 10:30:00,250";
         for (texts, ms) in
@@ -343,7 +323,7 @@ mod tests {
     fn a_text_that_names_no_instant_is_refused_with_the_cause() {
         for (texts, cause) in [
             (
-                "|NA|-2h|14/03/26|26/03/14|Mar 2026|1.77348E+09|2026/02/30|2026/03/14 25:00|10:30|é",
+                "|NA|-2h|14/03/26|26/03/14|Mar 26|2026-13|03.14.2026|2026-03-14 10-0500|1.77348E+09|2026/02/30|2026/03/14 25:00|10:30|é",
                 "is not a time",
             ),
             ("2026-10-25 02:30|2026/03/29 02:30|20261025023000", "the clocks change"),

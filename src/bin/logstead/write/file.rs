@@ -158,7 +158,7 @@ impl Input<'_> {
         let columns = rows.notes().layout.as_ref().map_or((None, None), |layout| (layout.key, layout.time));
         (&self.command.topic, &self.reading.key, &self.reading.time, columns).hash(&mut hasher);
         if let Some(format) = &self.reading.time_format {
-            format.as_str().hash(&mut hasher);
+            format.hash(&mut hasher);
         }
         let is_export = rows.notes().is_export;
         // Each record that is not from an export gets a header with its row number, which counts against the limits.

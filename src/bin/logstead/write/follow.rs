@@ -21,9 +21,7 @@ use super::{HANDOVER_TIME, Write, can_hand_over};
 use crate::Common;
 use crate::failure::{Done, Failure, warn};
 use crate::output::{self, short};
-use crate::rows::{
-    Doubts, Format, Layout, ROW_BYTES_MAX, Reading, Refused, Rows, check_unconverted, refused,
-};
+use crate::rows::{Consumed, Doubts, Format, Layout, ROW_BYTES_MAX, Reading, Refused, Rows, refused};
 use crate::settings::Limits;
 
 const POLL: Duration = Duration::from_millis(100);
@@ -83,21 +81,6 @@ enum ReadOutcome {
 enum FileEnd {
     MayGrow,
     Final,
-}
-
-/// How much of a chunk is stored or skipped.
-struct Consumed {
-    /// The number of the last consumed line in the file.
-    last_line: u64,
-    /// The bytes of the chunk up to its end.
-    bytes: usize,
-}
-
-impl Consumed {
-    fn of(rows: &Rows) -> Consumed {
-        let (last_line, bytes) = rows.read_so_far();
-        Consumed { last_line, bytes }
-    }
 }
 
 struct Follower<'a> {
@@ -168,8 +151,7 @@ fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_f
         // The options that decide the partition of a row. An interrupted run must be continued with the same ones.
         let key = reading.key.as_ref().map(|key| format!(" --key {key}")).unwrap_or_default();
         // The format of the times decides which rows are valid, and so which rows the saved counts stand for.
-        let time_format =
-            reading.time_format.as_ref().map(|format| format!(" --time-format {}", format.as_str()));
+        let time_format = reading.time_format.as_ref().map(|format| format!(" --time-format {format}"));
         let time_format = time_format.unwrap_or_default();
         let options = format!("--format {:?}", reading.format).to_lowercase() + &key + &time_format;
         let position = Position::open(inbox, topic, hasher.finish(), options, command.compression)?;
@@ -404,11 +386,8 @@ impl Follower<'_> {
             let reaches_end = bytes.len() < size;
             // Padding is a byte order mark or a run of zeros at the start of the file.
             let padding = if place.lines == 0 { padding_at_start(bytes) } else { 0 };
-            if place.lines == 0 && padding == 0 && !self.state.is_skipping {
-                check_unconverted(bytes, self.reading.format == Format::Lines)?;
-            }
             let is_end = file_end == FileEnd::Final && reaches_end;
-            let text = if is_end { bytes } else { whole_lines(bytes) };
+            let text = if is_end { bytes } else { whole_lines(bytes, self.reading.format) };
             let mut consumed = Consumed { last_line: place.lines, bytes: padding };
             let mut sent = Ok(());
             // While a line that is too long is being skipped, consume the bytes up to its end without sending them. If
@@ -492,7 +471,8 @@ impl Follower<'_> {
         let is_table = self.reading.format == Format::Csv;
         let header_lines = u64::from(is_table && !self.command.no_header);
         let needed_lines = self.reading.skip_lines.unwrap_or(0) + 1 + header_lines;
-        let lines = text.iter().filter(|byte| **byte == b'\n').count() as u64;
+        let count = |end: u8| memchr::memchr_iter(end, text).count() as u64;
+        let lines = count(b'\n').max(count(self.reading.format.other_line_end()));
         let is_blank_table = is_table && text.trim_ascii().is_empty();
         (lines >= needed_lines || is_end) && !is_blank_table
     }
@@ -501,7 +481,7 @@ impl Follower<'_> {
     /// unless `is_end`.
     fn send_rows(&mut self, rows: &mut Rows, is_end: bool, consumed: &mut Consumed) -> Done {
         loop {
-            *consumed = Consumed::of(rows);
+            *consumed = rows.consumed();
             let why = match rows.next() {
                 Ok(None) => break,
                 Ok(Some((line, row))) => match self.limits.check(&row) {
@@ -512,12 +492,12 @@ impl Follower<'_> {
                     Err(why) => refused(line, why),
                 },
                 Err(Refused::OpenQuote { .. }) if !is_end => return Ok(()),
-                Err(why @ Refused::OtherOrder { .. }) => return Err(why.into()),
+                Err(why @ (Refused::OtherOrder { .. } | Refused::NoText)) => return Err(why.into()),
                 Err(why) => why,
             };
-            self.leave_out(&why, Consumed::of(rows).last_line)?;
+            self.leave_out(&why, rows.consumed().last_line)?;
         }
-        *consumed = Consumed::of(rows);
+        *consumed = rows.consumed();
         Ok(())
     }
 
@@ -571,7 +551,7 @@ impl Follower<'_> {
             let part = place.rewound().read(file, size).map_err(unreadable)?;
             let bytes = part.as_ref().map(|part| part.bytes()).unwrap_or_default();
             // Leave out a byte order mark or zeros at the start, and an incomplete line at the end.
-            let text = whole_lines(&bytes[padding_at_start(bytes)..]);
+            let text = whole_lines(&bytes[padding_at_start(bytes)..], self.reading.format);
             self.layout.clone_from(&Rows::of_first_part(text.to_vec(), self.reading)?.notes().layout);
         }
         Ok(self.layout.clone())
@@ -588,12 +568,8 @@ fn padding_at_start(bytes: &[u8]) -> usize {
     }
 }
 
-/// Returns the bytes up to the last line end.
-fn whole_lines(bytes: &[u8]) -> &[u8] {
-    // For a long line `contains` is many times faster than the search from the end.
-    if !bytes.contains(&b'\n') {
-        return &[];
-    }
-    let last = bytes.iter().rposition(|byte| *byte == b'\n');
+/// Returns the bytes up to the last line end. A carriage return at the end is none yet, because a line feed may follow.
+fn whole_lines(bytes: &[u8], format: Format) -> &[u8] {
+    let last = memchr::memrchr2(b'\n', format.other_line_end(), bytes.strip_suffix(b"\r").unwrap_or(bytes));
     &bytes[..last.map_or(0, |last| last + 1)]
 }

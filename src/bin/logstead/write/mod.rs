@@ -15,6 +15,7 @@ mod stream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use encoding_rs::Encoding;
 use logstead::admin::Maintenance;
 use logstead::inbox::Inbox;
 use logstead::inbox::command::Stay;
@@ -23,7 +24,7 @@ use logstead::{Compression, Error, ErrorKind, Topic, TopicConfig, inspect};
 use crate::Common;
 use crate::failure::{Done, Failure, warn};
 use crate::output::{self, count};
-use crate::rows::{Dialect, Format, Notes, Reading, Refused, TimeFormat, refused};
+use crate::rows::{Dialect, Format, Notes, Reading, Refused, refused, time_format};
 use crate::settings::{ENCRYPTED, Limits, Settings};
 
 pub(crate) use position::restore_positions;
@@ -46,17 +47,18 @@ Times without an offset are in your time zone; TZ=UTC before the command makes t
 A row can have 32 MiB and 65,536 fields.
 In a file of more than 1,000 rows, each row has a fixed partition, so it cannot avoid a full one.
 
-Files may be UTF-8, or UTF-16 with a byte-order mark, with any line ends. Unpack a compressed file first.
+Text is UTF-8, or UTF-16 with a byte-order mark, unless --encoding names another. It has no zero bytes.
+Unpack a compressed file first. Plain lines end with a line feed, and other rows with any line end.
 
-A time can be ISO 8601, or a date like 2026/03/14, 14.03.2026 or Sat, 14 Mar 2026, with a clock and
-with UTC, GMT or an offset. A number is seconds, milliseconds, microseconds or nanoseconds since 1970,
-unless it is a date like 20260102 or 20260102150405. No time may be before 1970. What can mean two
-instants is refused, such as 01/02/2026, 202603140930, 2026 or a spreadsheet's 46095. --time-format
-then says what is meant.
+A time can be ISO 8601, a month, or a date like 2026/03/14, 14.03.2026 or Sat, 14 Mar 2026, with a clock
+and with UTC, GMT or an offset. With dots, the day is before the month. A number is seconds, milliseconds,
+microseconds or nanoseconds since 1970, unless it is a date like 20260102 or 20260102150405. No time may
+be before 1970. What can mean two instants is refused, such as 01/02/2026, 202603140930, 2026 or a
+spreadsheet's 46095. --time-format then says what is meant.
 
-A record's value is the row as standard CSV, with commas between the fields. Empty rows, and spaces
-around fields that are not in quotes, are left out, and so is a header that comes again. The names
-of columns may differ in letter case.
+A record's value is the row as standard CSV, with commas between the fields. Spaces in a field are
+kept. Empty rows are left out, and so is a header that comes again. The names of columns may differ
+in letter case.
 
 The header is the first row that has the columns of --key and --time. Without these options it is
 the first row. A title above the header is left out. Lines count as a title if each has only one
@@ -84,15 +86,15 @@ pub(crate) struct Write {
     /// .json; else lines, or csv with --key or --time. An export is recognized by its first line
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// The column or JSON field that gives each record its key
+    /// The column or JSON field that gives each record its key; user.id is a field inside another
     #[arg(short, long, value_name = "COLUMN")]
     key: Option<String>,
-    /// The column or JSON field that gives each record its time
+    /// The column or JSON field that gives each record its time; it can be nested too, or be a $date of MongoDB
     #[arg(short, long, value_name = "COLUMN")]
     time: Option<String>,
     /// How the times are written: seconds, milliseconds, or a pattern of strptime such as '%d/%m/%Y %H:%M'
-    #[arg(long, value_name = "FORMAT", requires = "time")]
-    time_format: Option<TimeFormat>,
+    #[arg(long, value_name = "FORMAT", requires = "time", value_parser = time_format)]
+    time_format: Option<String>,
     /// Name each row that cannot be stored and continue, instead of refusing the input
     #[arg(long)]
     skip_invalid: bool,
@@ -109,6 +111,9 @@ pub(crate) struct Write {
     /// Leave out the first N lines; the header, or the first row, comes next
     #[arg(long, value_name = "N")]
     skip_lines: Option<u64>,
+    /// The encoding of text without a byte-order mark, such as windows-1250, windows-1252, shift_jis or utf-16le
+    #[arg(long, value_name = "NAME", value_parser = encoding, conflicts_with = "follow")]
+    encoding: Option<&'static Encoding>,
     /// The character between the fields, or "tab"
     #[arg(long, value_name = "CHAR", value_parser = separator, help_heading = "Tables")]
     separator: Option<u8>,
@@ -121,12 +126,19 @@ pub(crate) struct Write {
     /// Quotes are ordinary text, and each line is a row
     #[arg(long, help_heading = "Tables")]
     no_quotes: bool,
+    /// Leave out the spaces at the start and the end of each field
+    #[arg(long, help_heading = "Tables")]
+    trim: bool,
     /// Keep storing the lines that are added to the file, and continue where the last run has stopped
     #[arg(short, long, requires = "file", help_heading = "A file that grows")]
     follow: bool,
     /// Continue although a rotated file with unread lines is gone
     #[arg(long, requires = "follow", help_heading = "A file that grows")]
     skip_missing: bool,
+}
+
+fn encoding(name: &str) -> Result<&'static Encoding, &'static str> {
+    Encoding::for_label_no_replacement(name.as_bytes()).ok_or("no encoding has this name; --help names some")
 }
 
 fn separator(text: &str) -> Result<u8, String> {
@@ -193,7 +205,8 @@ impl Write {
     /// Derives the parsing options from the arguments and the file's extension, and refuses contradictory ones.
     fn reading(&self, file: Option<&Path>) -> Result<Reading, Failure> {
         let extension = file.and_then(Path::extension).unwrap_or_default().to_ascii_lowercase();
-        let is_table = self.separator.is_some() || self.header || self.no_header || self.no_quotes;
+        let is_table =
+            self.separator.is_some() || self.header || self.no_header || self.no_quotes || self.trim;
         let has_columns = self.key.is_some() || self.time.is_some();
         let format = match (self.format, extension.to_str()) {
             (Some(format), _) => format,
@@ -203,7 +216,7 @@ impl Write {
             (None, _) => Format::Lines,
         };
         if is_table && format != Format::Csv {
-            let why = "--separator, --header, --no-header and --no-quotes are for --format csv";
+            let why = "--separator, --header, --no-header, --no-quotes and --trim are for --format csv";
             return Err(Failure::Usage(why.to_owned()));
         }
         if has_columns && format == Format::Records {
@@ -215,6 +228,7 @@ impl Write {
             likely_separator: if extension == "tsv" { Some(b'\t') } else { None },
             has_header: if self.header || self.no_header { Some(self.header) } else { None },
             no_quotes: self.no_quotes,
+            trims: self.trim,
         };
         Ok(Reading {
             format,
@@ -223,6 +237,7 @@ impl Write {
             key: self.key.clone(),
             time: self.time.clone(),
             skip_lines: self.skip_lines,
+            encoding: self.encoding,
             dialect,
         })
     }
