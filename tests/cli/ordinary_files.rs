@@ -57,7 +57,11 @@ fn months_dotted_days_and_the_clocks_of_file_names_are_times() {
     const APRIL_MS: i64 = 1_775_001_600_000;
     for (times, options, ms) in [
         ("2026-04|2026/04|04/2026|Apr 2026|April 2026|01.04.2026|1.4.2026|1. 4. 2026", "", APRIL_MS),
-        ("2026-04-01 10-05|2026-04-01T10-05-00|2026-04-01_10-05|1.4.2026 10.05", "", APRIL_MS + 36_300_000),
+        (
+            "2026-04-01 10-05|2026-04-01T10-05-00|2026-04-01_10-05|1.4.2026 10.05.00",
+            "",
+            APRIL_MS + 36_300_000,
+        ),
         ("2026-04-01T10-05:00|2026-04-01T10:00-05", "", APRIL_MS + 54_000_000),
         ("1775001600.750|1775001600.75", " --time-format %s%.f", APRIL_MS + 750),
     ] {
@@ -142,6 +146,7 @@ fn files_that_were_joined_give_the_rows_of_each() {
     for text in [
         "id,n\na,1\nid,n\nb,2\n",
         "\u{feff}id;n\r\na;1\r\n\u{feff}\"ID\"; n\r\nb;2\r\n\x1a",
+        "id,n\na,1\nid,n\nb,2\x1a",
         "Stock\n\nid,n,\na,1,\nid,n,\n\u{feff}b,2,\n",
     ] {
         let shell = Shell::new();

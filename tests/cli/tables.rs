@@ -101,6 +101,7 @@ fn the_first_row_is_the_header_unless_a_title_is_certain() {
         ("Stock;\nfruit;kg\nfig;1,5\n", "left out: line 1: Stock;\n", &["fig,\"1,5\""]),
         ("a,b\n1,\"x\n2,y\"\n", "rows of several lines: 1, the first in line 2\n", &["1,\"x\n2,y\""]),
         ("sep=|\na|b,c\nd|e,f\n", "separator: '|'\nleft out: line 1: sep=|\n", &["d,\"e,f\""]),
+        ("a,b\n1,fig\0\0\n", "header (line 1): a, b\n", &["1,fig\0\0"]),
         ("a,b\n5\" disk, \"x, y\"\n", "header (line 1): a, b\n", &["\"5\"\" disk\",\"x, y\""]),
     ]
     .into_iter()

@@ -101,8 +101,8 @@ pub fn local_zone() -> Result<TimeZone, String> {
 /// Returns whether a dash follows the hour, as in `2026-03-14 10-15`. ISO 8601 takes the minutes of such a clock for an
 /// offset from UTC.
 pub fn has_dashed_clock(text: &str) -> bool {
-    let after_date = text.as_bytes().get("2026-03-14".len()..);
-    matches!(after_date, Some([b' ' | b'T' | b't', _, _, b'-', minutes @ ..]) if !minutes.contains(&b':'))
+    let clock = text.split_once([' ', 'T', 't']).map(|(_date, clock)| clock.as_bytes());
+    matches!(clock, Some([_, _, b'-', minutes @ ..]) if !minutes.contains(&b':'))
 }
 
 /// Returns whether the text has the form of a date and time, even if that is ambiguous or does not exist in the time

@@ -10,8 +10,7 @@ const DATES: &str = "%Y-%m-%d|%Y/%m/%d|%Y.%m.%d|%d/%m/%Y|%m/%d/%Y|%d.%m.%Y|%d. %
     %d %b %Y|%d %B %Y|%d-%b-%Y|%d/%b/%Y|%b %d, %Y|%B %d, %Y|%b %d %Y|%B %d %Y|%Y-%b-%d";
 /// The forms of a month, which stands for its first day.
 const MONTHS: [&str; 6] = ["%Y-%m", "%Y/%m", "%m/%Y", "%b %Y", "%B %Y", "%b-%Y"];
-const CLOCKS: &str =
-    "%H:%M:%S%.f|%H:%M:%S,%f|%H:%M|%I:%M:%S%.f %p|%I:%M %p|%H-%M-%S%.f|%H-%M|%H.%M.%S%.f|%H.%M";
+const CLOCKS: &str = "%H:%M:%S%.f|%H:%M:%S,%f|%H:%M|%I:%M:%S%.f %p|%I:%M %p|%H-%M-%S%.f|%H-%M|%H.%M.%S%.f";
 const OFFSETS: [&str; 3] = ["%:z", "%z", "%:::z"];
 /// A year with fewer digits does not name its century, and can be taken for a day.
 const FIRST_YEAR: i16 = 1_000;

@@ -20,7 +20,8 @@ pub(crate) struct Layout {
 impl Layout {
     /// Returns whether a field is the name of a column.
     pub(super) fn is_name(&self, field: &[u8]) -> bool {
-        self.names.iter().flatten().any(|name| name.as_bytes().eq_ignore_ascii_case(field.trim_ascii()))
+        let field = field.trim_ascii();
+        self.names.iter().flatten().any(|name| name.as_bytes().eq_ignore_ascii_case(field))
     }
 
     /// Returns whether a row is the header again, as in files that were joined. It is an error if the row has the

@@ -5,7 +5,7 @@ use std::io::{self, BufRead, BufReader, Cursor, Read};
 
 use encoding_rs::{Encoding, UTF_8};
 use encoding_rs_io::DecodeReaderBytesBuilder;
-use memchr::{memchr, memchr2};
+use memchr::memchr2;
 
 use super::{Format, Reading, Refused, refused};
 
@@ -82,13 +82,11 @@ impl Lines {
     /// which `copy` of Windows ends its result.
     pub(super) fn drop_file_marks(&mut self) {
         const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
-        const END_OF_FILE: &[u8] = b"\x1a";
+        const END_OF_FILE: u8 = 0x1a;
         while self.line.starts_with(BYTE_ORDER_MARK) {
             self.line.drain(..BYTE_ORDER_MARK.len());
         }
-        if self.line == END_OF_FILE {
-            self.line.clear();
-        }
+        self.line.pop_if(|last| *last == END_OF_FILE);
     }
 
     /// Adds a line to [`Lines::ahead`]. Returns `false` if there is none.
@@ -135,12 +133,13 @@ impl Lines {
         self.as_text(self.content(), self.number)
     }
 
-    /// Checks that the bytes of a row that begins in `line` are text. Zero bytes are not, although they are UTF-8: they
-    /// come from a binary file, or from UTF-16 without a byte-order mark.
+    /// Checks that the bytes of a row that begins in `line` are text. A zero byte is UTF-8, and can pad a field.
+    /// But in the first line or in the first character it comes from a binary file, or from unmarked UTF-16.
     pub(super) fn as_text<'b>(&self, bytes: &'b [u8], line: u64) -> Result<&'b str, Refused> {
         let is_broken = |text: &str| self.is_converted && text.contains(char::REPLACEMENT_CHARACTER);
+        let start = if line == 1 { bytes } else { bytes.get(..size_of::<u16>()).unwrap_or(bytes) };
         match str::from_utf8(bytes) {
-            Ok(text) if memchr(0, bytes).is_none() && !is_broken(text) => Ok(text),
+            Ok(text) if !start.contains(&0) && !is_broken(text) => Ok(text),
             // A binary file has no lines, so none of it may be stored.
             _ if line == 1 && bytes.iter().any(|byte| *byte < b'\t') => Err(Refused::NoText),
             _ => Err(refused(line, NO_TEXT)),

@@ -4,6 +4,8 @@
 use std::cell::RefCell;
 use std::io;
 
+use memchr::{memchr, memchr_iter};
+
 use super::fields::Fields;
 use super::lines::Lines;
 use super::times::TimeColumn;
@@ -90,8 +92,8 @@ impl Table {
     fn is_standard(&self, line: &[u8]) -> bool {
         self.layout.separator == b','
             && !self.trims
-            && memchr::memchr(b'"', line).is_none()
-            && memchr::memchr_iter(b',', line).count() + 1 == self.layout.width
+            && memchr(b'"', line).is_none()
+            && memchr_iter(b',', line).count() + 1 == self.layout.width
             && line.iter().any(u8::is_ascii_alphanumeric)
             && !line.split(|byte| *byte == b',').all(|field| self.layout.is_name(field))
     }
@@ -127,5 +129,12 @@ fn is_blank(field: &[u8]) -> bool {
 /// the line.
 fn plain_field(line: &str, width: usize, column: usize) -> Option<&str> {
     let fields_after = width.checked_sub(column + 1)?;
-    if column < fields_after { line.split([',']).nth(column) } else { line.rsplit([',']).nth(fields_after) }
+    let mut commas = memchr_iter(b',', line.as_bytes());
+    let start = match column {
+        0 => 0,
+        _ if column < fields_after => commas.nth(column - 1)? + 1,
+        _ => commas.nth_back(fields_after)? + 1,
+    };
+    let rest = &line[start..];
+    Some(memchr(b',', rest.as_bytes()).map_or(rest, |end| &rest[..end]))
 }

@@ -47,7 +47,7 @@ Times without an offset are in your time zone; TZ=UTC before the command makes t
 A row can have 32 MiB and 65,536 fields.
 In a file of more than 1,000 rows, each row has a fixed partition, so it cannot avoid a full one.
 
-Text is UTF-8, or UTF-16 with a byte-order mark, unless --encoding names another. It has no zero bytes.
+Text is UTF-8, or UTF-16 with a byte-order mark, unless --encoding names another.
 Unpack a compressed file first. Plain lines end with a line feed, and other rows with any line end.
 
 A time can be ISO 8601, a month, or a date like 2026/03/14, 14.03.2026 or Sat, 14 Mar 2026, with a clock
