@@ -1,6 +1,7 @@
 //! The columns of a table.
 
-use super::fields::Fields;
+use csv::ByteRecord;
+
 use super::{Refused, refused};
 
 /// How the rows of a table are read.
@@ -19,12 +20,13 @@ pub(crate) struct Layout {
 impl Layout {
     /// Returns whether a field is the name of a column.
     pub(super) fn is_name(&self, field: &[u8]) -> bool {
-        self.names.iter().flatten().any(|name| name.as_bytes().eq_ignore_ascii_case(field.trim_ascii()))
+        let field = field.trim_ascii();
+        self.names.iter().flatten().any(|name| name.as_bytes().eq_ignore_ascii_case(field))
     }
 
     /// Returns whether a row is the header again, as in files that were joined. It is an error if the row has the
     /// names in another order, or if it may as well be data.
-    pub(super) fn is_header_again(&self, row: &Fields, line: u64) -> Result<bool, Refused> {
+    pub(super) fn is_header_again(&self, row: &ByteRecord, line: u64) -> Result<bool, Refused> {
         let Some(names) = &self.names else { return Ok(false) };
         if row.len() < self.width || !row.iter().all(|field| self.is_name(field) || field.is_empty()) {
             return Ok(false);
