@@ -313,3 +313,36 @@ fn the_inside_of_a_field_in_an_invalid_row_does_not_become_a_row() {
     let text = "id,a,b\n1,a,b\n2,\"x\"y,\"first\n9,inside,it\nlast\"\n";
     assert_refused(text, "--key id --skip-invalid", &["line 3"]);
 }
+
+#[test]
+fn a_zone_is_never_taken_for_a_clock_nor_a_clock_for_a_zone() {
+    const TEN_UTC_MS: i64 = 1_773_482_400_000;
+    for (time, format) in [
+        ("2026-03-14T10:00:00Z", Some("%Y-%m-%dT%H:%M:%SZ")),
+        ("14/03/2026 10:00 UTC", Some("%d/%m/%Y %H:%M UTC")),
+        ("2026-03-14 06:00 America/New_York", None),
+        ("2026-03-14 05:00:00-05:00", None),
+        ("2026-03-14 05:00-05:00", Some("%Y-%m-%d %H:%M%:z")),
+    ] {
+        let shell = Shell::new();
+        shell.file("a.csv", format!("at\n{time}\n"));
+        let mut line = words("write t a.csv --time at --create");
+        line.extend(format.into_iter().flat_map(|format| ["--time-format", format]));
+        let ran = crate::shell::ran(shell.command(&line).env("TZ", "Europe/Berlin").output().unwrap());
+        assert_eq!((ran.code, shell.stored("t")[0].time_ms), (0, TEN_UTC_MS), "{time}");
+    }
+    for slot in ["14.03.2026 14:00-15:30", "2026-03-14 09:00-10:00", "2026-03-14 09:00 -10:00"] {
+        assert_refused(format!("at\n{slot}\n"), "--time at", &["a second clock"]);
+    }
+}
+
+#[test]
+fn plain_lines_of_joined_files_lose_their_marks_and_mixed_encodings_are_refused() {
+    let shell = Shell::new();
+    for (topic, ran) in both_ways(&shell, "\u{feff}one\r\n\u{feff}two\r\n\x1a", "") {
+        assert_eq!(shell.values(topic), ["one", "two"], "{}", ran.err);
+    }
+    let mut mixed = Vec::from_iter("\u{feff}one\r\n".encode_utf16().flat_map(u16::to_le_bytes));
+    mixed.extend(b"four\r\n");
+    assert_refused(mixed, "", &["line 2: ", "known encoding"]);
+}

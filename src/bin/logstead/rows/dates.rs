@@ -11,6 +11,7 @@ const DATES: &str = "%Y-%m-%d|%Y/%m/%d|%Y.%m.%d|%d/%m/%Y|%m/%d/%Y|%d.%m.%Y|%d. %
 /// The forms of a month, which stands for its first day.
 const MONTHS: [&str; 6] = ["%Y-%m", "%Y/%m", "%m/%Y", "%b %Y", "%B %Y", "%b-%Y"];
 const CLOCKS: &str = "%H:%M:%S%.f|%H:%M:%S,%f|%H:%M|%I:%M:%S%.f %p|%I:%M %p|%H-%M-%S%.f|%H-%M|%H.%M.%S%.f";
+pub(super) const UTC_NAMES: [&str; 3] = ["UTC", "GMT", "Z"];
 const OFFSETS: [&str; 3] = ["%:z", "%z", "%:::z"];
 /// A year with fewer digits does not name its century, and can be taken for a day.
 const FIRST_YEAR: i16 = 1_000;
@@ -32,6 +33,13 @@ pub(super) fn parse(text: &str) -> Result<(DateTime, Option<TimeZone>), String> 
         ));
     }
     Ok((day.to_datetime(clock), zone))
+}
+
+/// Returns whether a text ends like `14.03.2026 14:00-15:30`. An offset follows a `T` or a clock with seconds.
+pub(super) fn is_time_slot(text: &str) -> bool {
+    let Some((start, end)) = text.rsplit_once('-') else { return false };
+    let is_clock = |text: &str| BrokenDownTime::parse("%H:%M", text.trim()).is_ok();
+    is_clock(end) && start.trim_end().rsplit_once(' ').is_some_and(|(_, clock)| is_clock(clock))
 }
 
 pub(super) fn not_a_time() -> String {
@@ -83,6 +91,9 @@ fn clock_and_zone(text: &str) -> Result<(Time, Option<TimeZone>), String> {
         return Ok((Time::midnight(), None));
     }
     let clocks = CLOCKS.split('|').filter_map(|form| prefix(form, text));
+    // The "Am" of "America" is no part of a clock.
+    let ends_word = |(_, rest): &(_, &str)| !rest.starts_with(char::is_lowercase);
+    let clocks = clocks.filter(ends_word);
     let longest = clocks.min_by_key(|(_, rest)| rest.len());
     let Some((parsed, rest)) = longest else { return Err(not_a_time()) };
     let clock = parsed.to_time().map_err(|_| not_a_time())?;
@@ -104,7 +115,7 @@ fn zone(text: &str) -> Option<TimeZone> {
     if text.contains('/') {
         return TimeZone::get(text).ok();
     }
-    let offset = ["UTC", "GMT", "Z"].iter().find_map(|name| text.strip_prefix(name)).unwrap_or(text);
+    let offset = UTC_NAMES.iter().find_map(|name| text.strip_prefix(name)).unwrap_or(text);
     if offset.is_empty() {
         return Some(TimeZone::UTC);
     }

@@ -11,6 +11,9 @@ use super::{Format, Reading, Refused, refused};
 
 const BUFFER_BYTES: usize = 1 << 16;
 
+/// What a decoder returns for invalid bytes, and the unassigned character that UTF-16 makes of an 8-bit line end.
+const NOT_DECODED: [char; 2] = [char::REPLACEMENT_CHARACTER, '\u{a0d}'];
+
 pub(super) const NO_TEXT: &str = "not text in a known encoding; unpack a compressed file, save a workbook as CSV, \
     and save other text as UTF-8, or name the code page in which it was saved with --encoding";
 
@@ -136,7 +139,7 @@ impl Lines {
     /// Checks that the bytes of a row that begins in `line` are text. A zero byte is UTF-8, and can pad a field.
     /// But in the first line or in the first character it comes from a binary file, or from unmarked UTF-16.
     pub(super) fn as_text<'b>(&self, bytes: &'b [u8], line: u64) -> Result<&'b str, Refused> {
-        let is_broken = |text: &str| self.is_converted && text.contains(char::REPLACEMENT_CHARACTER);
+        let is_broken = |text: &str| self.is_converted && text.contains(NOT_DECODED);
         let start = if line == 1 { bytes } else { bytes.get(..size_of::<u16>()).unwrap_or(bytes) };
         match str::from_utf8(bytes) {
             Ok(text) if !start.contains(&0) && !is_broken(text) => Ok(text),

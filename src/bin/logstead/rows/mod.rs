@@ -295,6 +295,11 @@ fn plain_line(lines: &mut Lines) -> Result<Option<(u64, Row<'_>)>, Refused> {
     if !lines.advance()? {
         return Ok(None);
     }
+    lines.drop_file_marks();
+    // Only the last line has no end, so nothing follows one that had only a mark.
+    if lines.raw().is_empty() {
+        return Ok(None);
+    }
     let text = lines.text()?;
     if lines.number() == 1 && !lines.raw().ends_with(b"\n") && text.contains('\r') {
         return Err(refused(

@@ -88,6 +88,13 @@ impl TimeColumn {
     }
 
     fn date(&self, text: &str) -> Result<i64, String> {
+        if dates::is_time_slot(text) {
+            return Err(
+                "ends with a second clock, or with an offset from UTC that looks like one; keep only the \
+                        first clock, or add --time-format with a form that ends with %:z"
+                    .to_owned(),
+            );
+        }
         let may_be_iso = !when::has_dashed_clock(text);
         if may_be_iso && let Ok(time) = text.parse::<Timestamp>() {
             return Ok(time.as_millisecond());
@@ -161,6 +168,8 @@ impl TimeColumn {
             return Ok(parsed.to_timestamp().map_err(misfit)?.as_millisecond());
         }
         let zone = parsed.iana_time_zone().map(TimeZone::get).transpose().map_err(misfit)?;
+        let has_literal_utc = dates::UTC_NAMES.iter().any(|name| pattern.ends_with(name));
+        let zone = if has_literal_utc { Some(TimeZone::UTC) } else { zone };
         self.in_zone(parsed.to_datetime().map_err(misfit)?, zone.as_ref())
     }
 
