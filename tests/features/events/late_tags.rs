@@ -187,6 +187,29 @@ fn an_erasure_by_a_tag_keeps_an_event_that_only_one_of_two_types_can_read() -> R
 }
 
 #[test]
+fn an_erasure_after_a_rollback_reaches_an_event_with_a_new_kind_and_a_new_tag() -> Result<()> {
+    #[derive(Serialize, Deserialize)]
+    enum Newer {
+        Borrowed { member: String },
+    }
+    impl EventType for Newer {
+        const RENAMED: &[(&str, &str)] = &[("Lent", "Borrowed")];
+        fn tags(&self) -> Vec<String> {
+            let Newer::Borrowed { member } = self;
+            vec![format!("member:{member}")]
+        }
+    }
+    let store = Store::in_memory()?;
+    let borrowed = ["ada", "bob"].map(|member| Event::encode(&Newer::Borrowed { member: member.into() }));
+    let events = Events::open(&store, "library")?;
+    events.append("book-1", 0, borrowed.map(|event| event.header("release", "2")))?;
+    let events = events.with_type::<Loan>();
+    events.erase_tagged(["ada"])?;
+    assert_eq!(positions(&events, &Query::all())?, [1]);
+    Ok(())
+}
+
+#[test]
 fn a_rule_and_an_erasure_by_an_old_tag_stop_at_the_converted_event_of_a_newer_release() -> Result<()> {
     let events = Events::open(&Store::in_memory()?, "library")?;
     events.append("book-1", 0, [untagged("ada").tag("person:ada").header("logstead-needs", "1 Lent")])?;
