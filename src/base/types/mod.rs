@@ -5,6 +5,8 @@ mod role;
 use std::fmt;
 use std::str::FromStr;
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::limits::TOPIC_NAME_CHARS_MAX;
 use crate::base::sync::Arc;
@@ -18,6 +20,12 @@ pub type Offset = i64;
 
 /// Kafka's value for a record without a timestamp, and for the largest timestamp of such records.
 pub(crate) const NO_TIMESTAMP: i64 = -1;
+
+/// Returns the name of a group as it is stored in a list, where it must have no separator.
+pub(crate) fn group_in_list(group: &str) -> impl fmt::Display {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'_').remove(b'-');
+    utf8_percent_encode(group, ESCAPED)
+}
 
 /// When the records of a topic count as committed.
 #[doc(alias = "fsync", alias = "power loss")]

@@ -122,7 +122,7 @@ impl StoredPosition {
     }
 }
 
-fn load_list(group: &Group, name: &TopicPartition, metadata: &str) -> Option<DoneAhead> {
+pub(super) fn load_list(group: &Group, name: &TopicPartition, metadata: &str) -> Option<DoneAhead> {
     done_earlier::load(group, name, metadata, &|error: Error| {
         group.store().failures().warn(format_args!(
             "group {:?} cannot read its list of done records in {name}, so they may be handled again: {}",

@@ -14,9 +14,6 @@ use crate::client::group::returns::{has_source, is_returns};
 use crate::features::handlers::{DeadLetters, HandlerError, Stoppable};
 use crate::{ErrorKind, Group, Offset, Result, Store, TopicPartition};
 
-/// The name of a return topic has only a hash of its group.
-const NO_GROUP_YET: &str = "(a group that has not run yet)";
-
 const IN_BATCH: &str = "a batch with this record fails, and a skip splits it to find the bad one";
 
 /// A record, an event or a deadline that a group does not get past. See [`Store::failing_records`].
@@ -67,8 +64,8 @@ impl Store {
                 }
             }
         }
-        for returns in self.topics().iter().filter(|topic| is_returns(topic.name())) {
-            let group = &owner_of(returns, &groups).unwrap_or_else(|| NO_GROUP_YET.to_owned());
+        for returns in self.topics() {
+            let Some(group) = &owner_of(&returns) else { continue };
             let partitions = self.group(group).lag_of([returns.name()])?.partitions;
             for waiting in partitions.into_iter().filter(|waiting| waiting.lag > 0 && waiting.owner.is_none())
             {

@@ -134,7 +134,7 @@ fn an_update_that_is_refused_changes_nothing() {
     for refused in [
         other().partitions(1),
         other().min_compaction_lag(Duration::from_millis(6)),
-        other().hold_for(["a,b"]),
+        other().hold_for([""]),
         other().index_headers(["a,b"]),
         other().hold_for(["a"]).unset("logstead.hold.max.ms").unwrap(),
         other().append_only().retention(DAY),

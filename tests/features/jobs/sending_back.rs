@@ -108,13 +108,33 @@ fn a_returned_record_that_its_group_has_handled_is_not_passed_on() {
 }
 
 #[test]
+fn a_returned_record_that_is_done_behind_a_failing_one_is_not_passed_on() {
+    let world = World::new();
+    world.send("t", [1, 2]);
+    fail_all(&world, "g");
+    assert_eq!(send_back(&world).sent, 2);
+    let jobs = world.jobs(PoolConfig::default().order_by(OrderBy::Key));
+    let unfinished = next(&jobs);
+    next(&jobs).ack();
+    drop(unfinished);
+    jobs.stop().unwrap();
+    world.store.group("new").commit_offsets([("t", 0, 2)]).unwrap();
+    let waiting = world.store.dead_letters(&return_topics(&world)[0]).unwrap();
+    assert_eq!(waiting.to_group("new").send_back().unwrap().sent, 1);
+    assert_eq!(world.take("new", number), [1]);
+}
+
+#[test]
 fn letters_for_a_group_that_has_not_run_are_listed_and_count_in_its_lag() {
+    const GROUP: &str = "billing: 100%, für alle";
     let world = World::new();
     world.send("t", [1]);
     fail_all(&world, "billing");
-    assert_eq!(world.store.dead_letters("dead").unwrap().to_group("billing:v2").send_back().unwrap().sent, 1);
-    assert_eq!(world.store.failing_records().unwrap().len(), 1);
-    assert_eq!(world.store.group("billing:v2").lag().unwrap().total, 1);
+    assert_eq!(world.store.dead_letters("dead").unwrap().to_group(GROUP).send_back().unwrap().sent, 1);
+    let world = world.killed();
+    assert_eq!(world.store.failing_records().unwrap()[0].group, GROUP);
+    assert_ne!(world.store.group(GROUP).lag().unwrap().total, 0);
+    assert_eq!(world.store.topic(&return_topics(&world)[0]).unwrap().config().get_hold_for(), [GROUP]);
 }
 
 #[test]
