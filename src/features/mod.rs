@@ -8,10 +8,11 @@
 //!
 //! Inside the folder, a module imports only from earlier lines of this list:
 //! 1. `codec`, which only converts bytes, and so imports nothing but `base`
-//! 2. `handlers`, `state` and `typed`
-//! 3. `pool`, `timers`, `encryption`, `stream` and `catch_up`
-//! 4. `events`, whose process managers run on a pool and on timers
-//! 5. `forgetting`, which takes forgotten subjects out of all of them
+//! 2. `handlers` and `state`
+//! 3. `typed`, with the table
+//! 4. `pool`, `timers`, `encryption`, `stream` and `catch_up`
+//! 5. `events`, whose process managers run on a pool and on timers
+//! 6. `forgetting`, which takes forgotten subjects out of all of them
 
 pub(crate) mod catch_up;
 pub mod codec;

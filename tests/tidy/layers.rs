@@ -15,7 +15,8 @@ const FOLDERS: &[(&str, &[&[&str]])] = &[
         "features",
         &[
             &["codec"],
-            &["handlers", "state", "typed"],
+            &["handlers", "state"],
+            &["typed"],
             &["pool", "timers", "encryption"],
             &["stream", "catch_up"],
             &["events"],

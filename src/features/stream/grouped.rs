@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::edge::{Edge, Records};
-use super::fault::{StepResult, stored};
+use super::fault::{Refusal, StepResult, stored};
 use super::graph::StepKind;
 use super::ids::TopicId;
-use super::serde::{Data, Stored, copy};
+use super::serde::{Data, Stored, copy, store_some};
 use super::steps::{Partitioning, Stream, decode};
 use super::table::{Table, TableNode, rows_getter};
 use crate::base::debug::debug_fields;
@@ -19,12 +19,15 @@ pub struct GroupedStream<'b, K, V> {
     pub(super) fed_by: Option<TopicId>,
     /// The subset of the steps after `stream` that only need to know whether a record has a value.
     counts: Arc<Records<K, Option<()>>>,
+    /// Returns `false` for a record without a value.
+    pub(super) has_value: fn(&V) -> bool,
 }
 
 debug_fields!(GroupedStream<'_, K, V>, self => stream: self.stream);
 
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
-    /// Groups the records by their keys, for an aggregation. Records without a key are left out.
+    /// Groups the records by their keys, for an aggregation. Records without a key are left out. For values that
+    /// have only a codec, see [`Stream::group_by_key_with`].
     ///
     /// ```
     /// use logstead::stream::{Builder, TestDriver};
@@ -38,8 +41,33 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// # Ok::<(), logstead::Error>(())
     /// ```
     pub fn group_by_key(&self) -> GroupedStream<'b, K, V> {
+        self.grouped(
+            |value| value.inner().is_some(),
+            |value, out| store_some(value.inner(), out),
+            |value| decode(value, V::Inner::load, "the value cannot be decoded"),
+        )
+    }
+
+    /// Groups the records by another key, for an aggregation. The records are repartitioned, so
+    /// that each group is in one partition. Records for which `select` returns `None` are left out.
+    pub fn group_by<K2: Data>(
+        &self,
+        select: impl Fn(&K, &V) -> K2 + Send + Sync + 'static,
+    ) -> GroupedStream<'b, K2, V> {
+        self.select_key(select).group_by_key()
+    }
+}
+
+impl<'b, K: Data, V: 'static> Stream<'b, K, V> {
+    /// Groups the records by their keys. If they are repartitioned, `store` and `load` convert their values.
+    pub(super) fn grouped(
+        &self,
+        has_value: fn(&V) -> bool,
+        store: impl Fn(&V, &mut Vec<u8>) -> Result<bool, Refusal> + Send + Sync + 'static,
+        load: impl Fn(Option<&[u8]>) -> StepResult<V> + Send + Sync + 'static,
+    ) -> GroupedStream<'b, K, V> {
         if !self.is_rekeyed() {
-            return GroupedStream::of(self.clone(), None);
+            return GroupedStream::of(self.clone(), None, has_value);
         }
         // The records are repartitioned. If only counts follow, their values are neither encoded nor decoded. So there
         // are two output edges: `counts` without the values, and `out` with them.
@@ -50,30 +78,23 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         // A later step subscribes to an edge by adding a function to it. A count subscribes to both edges, and any
         // other aggregation only to `out`. So the values are needed if `out` has more subscribers than `counts`.
         let needs_values = move || with_values.functions().len() > without_values.functions().len();
+        let stores_values = needs_values.clone();
         let keeps_keyless = false;
-        let topic = self.send_by_key(keeps_keyless, needs_values.clone());
+        let topic = self.send_by_key(keeps_keyless, move |value, out| {
+            if stores_values() { store(value, out) } else { Ok(has_value(value)) }
+        });
         let with_values = Arc::clone(&out);
         let without_values = Arc::clone(&counts);
         let step = self.app.read_raw(topic, move |task, key, value, time| {
             let key = decode(key, K::Inner::load, "the key cannot be decoded")?;
             if value.is_none() || needs_values() {
-                let value = decode(value, V::Inner::load, "the value cannot be decoded")?;
-                with_values.send(task, &key, &value, time)
+                with_values.send(task, &key, &load(value)?, time)
             } else {
                 without_values.send(task, &key, &Some(()), time)
             }
         });
         let stream = Stream::new(self.app, step, out, Partitioning::ByKey);
-        GroupedStream { stream, fed_by: Some(topic), counts }
-    }
-
-    /// Groups the records by another key, for an aggregation. The records are repartitioned, so
-    /// that each group is in one partition. Records for which `select` returns `None` are left out.
-    pub fn group_by<K2: Data>(
-        &self,
-        select: impl Fn(&K, &V) -> K2 + Send + Sync + 'static,
-    ) -> GroupedStream<'b, K2, V> {
-        self.select_key(select).group_by_key()
+        GroupedStream { stream, fed_by: Some(topic), counts, has_value }
     }
 }
 
@@ -125,7 +146,7 @@ pub(super) struct Fold<K: Data, V, R> {
     pub(super) first: Box<dyn Fn() -> Option<R> + Send + Sync>,
 }
 
-impl<K: Data, V: Data> Fold<K, V, u64> {
+impl<K: Data, V: 'static> Fold<K, V, u64> {
     pub(super) fn count() -> Self {
         let add = |_: &K::Inner, _: &V, count: Option<u64>| Ok(Some(count.unwrap_or(0) + 1));
         Fold { method: Method::Count, add: Box::new(add), first: Box::new(|| Some(0)) }
@@ -150,7 +171,7 @@ impl<K: Data, V: Data> Fold<K, V, V::Inner> {
     }
 }
 
-impl<K: Data, V: Data, R: Stored> Fold<K, V, R> {
+impl<K: Data, V: 'static, R: Stored> Fold<K, V, R> {
     /// Builds the fold of an aggregation from the user's functions: `init` returns the result of no records, and `add`
     /// adds a record to a result.
     pub(super) fn aggregate<A: Data<Inner = R>>(
@@ -172,10 +193,10 @@ pub(super) fn data<D: Data>(inner: Option<D::Inner>) -> StepResult<D> {
     stored(D::from_inner(inner))
 }
 
-impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
+impl<'b, K: Data, V: 'static> GroupedStream<'b, K, V> {
     /// Groups records that are already partitioned by their keys.
-    pub(super) fn of(stream: Stream<'b, K, V>, fed_by: Option<TopicId>) -> Self {
-        GroupedStream { stream, fed_by, counts: Edge::new() }
+    pub(super) fn of(stream: Stream<'b, K, V>, fed_by: Option<TopicId>, has_value: fn(&V) -> bool) -> Self {
+        GroupedStream { stream, fed_by, counts: Edge::new(), has_value }
     }
 
     /// Counts the records of each key. Records without a value are left out.
@@ -188,24 +209,25 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
         let out: Arc<Records<K, Option<()>>> = Edge::new();
         let of_all = Arc::clone(&out);
         let of_counts = Arc::clone(&out);
+        let has_value = self.has_value;
         // The records arrive on one of two edges: with their values, or on `counts` if the repartition has left the
         // values out.
         self.stream.out.add(Box::new(move |task, key, value, time| {
-            of_all.send(task, key, &value.inner().map(drop), time)
+            of_all.send(task, key, &has_value(value).then_some(()), time)
         }));
         self.counts.add(Box::new(move |task, key, value, time| of_counts.send(task, key, value, time)));
         let stream = Stream::new(self.stream.app, self.stream.step, out, Partitioning::ByKey);
-        GroupedStream::of(stream, self.fed_by)
+        GroupedStream::of(stream, self.fed_by, Option::is_some)
     }
 
     /// Combines the values of each key into one of the same type. The first value is the result as it is.
     ///
     /// Records without a value are left out. If the type of the values is an `Option`, and `reduce` returns
     /// `None`, the result is deleted.
-    pub fn reduce(
-        &self,
-        reduce: impl Fn(V, &V) -> V + Send + Sync + 'static,
-    ) -> Table<'b, K::Inner, V::Inner> {
+    pub fn reduce(&self, reduce: impl Fn(V, &V) -> V + Send + Sync + 'static) -> Table<'b, K::Inner, V::Inner>
+    where
+        V: Data,
+    {
         self.fold(Fold::reduce(Arc::new(reduce)))
     }
 
@@ -233,9 +255,10 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
         app.graph().states[rows.state().0].method = fold.method.name().to_owned();
         let results = Arc::clone(&node);
         let semantics = app.graph().semantics;
+        let has_value = self.has_value;
         self.stream.out.add(Box::new(move |task, key, value, time| {
             // Records without a key or without a value are left out.
-            let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
+            let (Some(key), true) = (key.inner(), has_value(value)) else { return Ok(()) };
             let before = rows.get(task, key)?;
             let time = before.as_ref().map_or(time, |(_, row_time)| time.max(*row_time));
             // The row is read again for the old value, because `fold.add` consumes `before`.
@@ -257,6 +280,6 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
 
 impl<K, V> Clone for GroupedStream<'_, K, V> {
     fn clone(&self) -> Self {
-        GroupedStream { stream: self.stream.clone(), fed_by: self.fed_by, counts: Arc::clone(&self.counts) }
+        GroupedStream { stream: self.stream.clone(), counts: Arc::clone(&self.counts), ..*self }
     }
 }

@@ -110,7 +110,7 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
             next.send(task, &key, &records.map_or(1, u64::from_be_bytes), time)
         });
         let stream = Stream::new(self.app, step, out, Partitioning::ByKey);
-        GroupedStream::of(stream, Some(topic)).fold(Fold::sum_of_counts())
+        GroupedStream::of(stream, Some(topic), |_| true).fold(Fold::sum_of_counts())
     }
 }
 

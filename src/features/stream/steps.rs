@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::builder::Builder;
 use super::edge::{Edge, OnRecord, Records};
-use super::fault::{Fault, StepResult};
+use super::fault::{Fault, Refusal, StepResult};
 use super::graph::StepKind;
 use super::ids::{StepId, TopicId};
 use super::keys::SourceKey;
@@ -380,34 +380,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Repartitions the stream by key, and also returns the internal topic. Records without a key are dropped unless
     /// `keeps_keyless` is set.
     pub(super) fn repartitioned(&self, keeps_keyless: bool) -> (Stream<'b, K, V>, TopicId) {
-        let topic = self.send_by_key(keeps_keyless, || true);
+        let topic = self.send_by_key(keeps_keyless, |value, out| store_some(value.inner(), out));
         (self.app.read_topic(topic, K::Inner::load, V::Inner::load), topic)
-    }
-
-    /// Sends the records to a new internal topic, and returns it. Values are sent as empty bytes unless `needs_values`
-    /// returns `true`. Records without a key are dropped unless `keeps_keyless` is set.
-    pub(super) fn send_by_key(
-        &self,
-        keeps_keyless: bool,
-        needs_values: impl Fn() -> bool + Send + Sync + 'static,
-    ) -> TopicId {
-        let topic = self.app.graph().repartition_after::<K::Inner>("KSTREAM", self.step);
-        self.out.add(Box::new(move |task, key, value, time| {
-            if key.inner().is_none() && !keeps_keyless {
-                return Ok(());
-            }
-            // The two encoders append the bytes, and return whether the record has a key or a value at all.
-            let key = |out: &mut Vec<u8>| store_some(key.inner(), out);
-            let value = |out: &mut Vec<u8>| {
-                let inner = value.inner();
-                if inner.is_some() && needs_values() {
-                    store_some(inner, out)?;
-                }
-                Ok(inner.is_some())
-            };
-            task.send(topic, key, value, time)
-        }));
-        topic
     }
 
     /// Returns the stream partitioned by key: itself, or after a rekeying its repartition together with the internal
@@ -418,5 +392,24 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         }
         let (stream, topic) = self.repartitioned(keeps_keyless);
         (stream, Some(topic))
+    }
+}
+
+impl<K: Data, V: 'static> Stream<'_, K, V> {
+    /// Sends the records to a new internal topic, and returns it. `store` appends the bytes of a value, and returns
+    /// whether the record has one. Records without a key are dropped unless `keeps_keyless` is set.
+    pub(super) fn send_by_key(
+        &self,
+        keeps_keyless: bool,
+        store: impl Fn(&V, &mut Vec<u8>) -> Result<bool, Refusal> + Send + Sync + 'static,
+    ) -> TopicId {
+        let topic = self.app.graph().repartition_after::<K::Inner>("KSTREAM", self.step);
+        self.out.add(Box::new(move |task, key, value, time| {
+            if key.inner().is_none() && !keeps_keyless {
+                return Ok(());
+            }
+            task.send(topic, |out| store_some(key.inner(), out), |out| store(value, out), time)
+        }));
+        topic
     }
 }

@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use super::builder::Builder;
 use super::edge::{Edge, Records};
-use super::fault::Fault;
+use super::fault::{Fault, Refusal};
 use super::graph::StepKind;
+use super::grouped::GroupedStream;
 use super::keys::SourceKey;
+use super::serde::Data;
 use super::steps::{Partitioning, Stream};
 use crate::features::codec::CodecError;
 use crate::features::handlers::HandlerError;
@@ -47,7 +49,35 @@ impl Builder {
     }
 }
 
-impl<K: 'static, V: 'static> Stream<'_, K, V> {
+impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
+    /// Like [`Stream::group_by_key`], for values that implement no trait of this crate. If the records are
+    /// repartitioned, their values get the codec of `topic`.
+    ///
+    /// ```
+    /// use logstead::codec::{Json, Plain};
+    /// use logstead::stream::Builder;
+    /// use logstead::typed::TypedTopic;
+    ///
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct Payment { cents: u64 }
+    ///
+    /// let payments = TypedTopic::<String, Payment>::new("payments", Plain, Json);
+    /// let app = Builder::new("till");
+    /// let of_customer = app.stream_of(&payments).group_by_key_with(&payments);
+    /// of_customer.aggregate(|| 0, |_, payment, sum| sum + payment.cents).named("sums");
+    /// ```
+    pub fn group_by_key_with<K0>(&self, topic: &TypedTopic<K0, V>) -> GroupedStream<'b, K, V>
+    where
+        K: Data,
+    {
+        let (writer, reader) = (Arc::clone(&topic.values), Arc::clone(&topic.values));
+        self.grouped(
+            topic.values.presence(),
+            move |value, out| writer.write(value, out).map_err(|why| Refusal::of::<V>(&why)),
+            move |value| reader.read(value).map_err(fault("the value cannot be decoded")),
+        )
+    }
+
     /// Writes the records to a typed topic, with the codecs of that topic. They keep their timestamps.
     pub fn to_topic(&self, topic: &TypedTopic<K, V>) {
         let mut graph = self.app.graph();

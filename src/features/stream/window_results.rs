@@ -59,7 +59,7 @@ pub(super) fn add_and_close<T>(
     add(task).map(|()| closed)
 }
 
-impl<K: Data, V: Data, R: Stored> Results<K, V, R>
+impl<K: Data, V: 'static, R: Stored> Results<K, V, R>
 where
     K::Inner: Serde,
 {

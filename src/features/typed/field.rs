@@ -13,6 +13,12 @@ pub(crate) trait Field<T>: Send + Sync {
     fn is_optional(&self) -> bool {
         true
     }
+
+    /// Returns a function that returns `false` for the `None` of an optional field.
+    #[cfg(feature = "stream")]
+    fn presence(&self) -> fn(&T) -> bool {
+        |_| true
+    }
 }
 
 pub(super) struct Required<C>(pub(super) C);
@@ -46,6 +52,11 @@ impl<T> Field<Option<T>> for Optional<T> {
 
     fn read(&self, bytes: Option<&[u8]>) -> Result<Option<T>, CodecError> {
         bytes.map(|bytes| self.0.read(Some(bytes))).transpose()
+    }
+
+    #[cfg(feature = "stream")]
+    fn presence(&self) -> fn(&Option<T>) -> bool {
+        Option::is_some
     }
 }
 

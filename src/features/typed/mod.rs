@@ -24,17 +24,22 @@
 //! # Ok::<(), logstead::Error>(())
 //! ```
 //!
-//! For a worker pool, see [`TypedTopic::handler`].
+//! For a worker pool, see [`TypedTopic::handler`]. A [`Table`] keeps the last value of each key.
 
 mod field;
+mod keys;
+mod table;
 
 use std::cell::Cell;
 use std::fmt;
 use std::sync::Arc;
 
 use crate::features::codec::{self, Codec, CodecError};
+use crate::features::handlers::HandlerError;
 use crate::{Delivery, Error, ErrorKind, Producer, Record, RecordRef, Records, Result};
 use field::{Absent, Field, Optional, Required};
+
+pub use table::Table;
 
 /// The largest encoding buffer that a thread keeps for its next record.
 const BUFFER_MAX: usize = 64 * 1024;
@@ -71,8 +76,12 @@ pub struct EncodedRecord {
 impl EncodedRecord {
     /// Returns the record, which can get headers, a partition or a timestamp before it is sent.
     pub fn record(&self) -> Record<'_> {
+        self.fill(Record::to(&*self.topic))
+    }
+
+    /// Gives `record` this key and value.
+    fn fill<'a>(&'a self, record: Record<'a>) -> Record<'a> {
         let (key, value) = self.bytes.split_at(self.key.unwrap_or(0));
-        let record = Record::to(&*self.topic);
         let record = if self.key.is_some() { record.key(key) } else { record };
         if self.has_value { record.value(value) } else { record }
     }
@@ -113,9 +122,26 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
     /// # Errors
     /// Returns the errors of [`TypedTopic::encode`] and [`Producer::send`].
     pub fn send(&self, producer: &Producer, key: &K, value: &V) -> Result<Delivery> {
+        self.send_with(key, value, |record| producer.send(record))
+    }
+
+    /// Like [`TypedTopic::send`], for a record with this timestamp, in milliseconds since 1970.
+    ///
+    /// # Errors
+    /// Returns the errors of [`TypedTopic::send`].
+    pub fn send_at(&self, producer: &Producer, key: &K, value: &V, timestamp_ms: i64) -> Result<Delivery> {
+        self.send_with(key, value, |record| producer.send(record.timestamp_ms(timestamp_ms)))
+    }
+
+    fn send_with(
+        &self,
+        key: &K,
+        value: &V,
+        send: impl FnOnce(Record<'_>) -> Result<Delivery>,
+    ) -> Result<Delivery> {
         thread_local!(static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
         let encoded = self.encode_into(BUFFER.try_with(Cell::take).unwrap_or_default(), key, value)?;
-        let sent = producer.send(encoded.record());
+        let sent = send(encoded.record());
         if encoded.bytes.capacity() <= BUFFER_MAX {
             // This fails only while the thread is exiting.
             let _ = BUFFER.try_with(|buffer| buffer.set(encoded.bytes));
@@ -186,6 +212,39 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
         own.flat_map(|(.., records)| records)
             .filter(|record| !self.skips(record))
             .map(|record| self.decode(record))
+    }
+
+    /// Like [`TypedTopic::handler`], for [`Group::run_batches`](crate::Group::run_batches). A batch is never empty. The
+    /// pool splits one with a record that cannot be decoded, so only that record fails.
+    ///
+    /// ```
+    /// # use logstead::{Store, TopicConfig, codec::Plain, pool::PoolConfig, typed::TypedTopic};
+    /// # let store = Store::in_memory()?;
+    /// # store.declare_topic("readings", TopicConfig::default())?;
+    /// let readings = TypedTopic::<String, f64>::new("readings", Plain, Plain);
+    /// let handler = readings.batch_handler(|batch| {
+    ///     println!("the sum is {}", batch.iter().map(|reading| reading.value).sum::<f64>());
+    ///     Ok(())
+    /// });
+    /// let group = store.group("upload");
+    /// let pool = group.run_batches(group.consume([readings.name()])?, PoolConfig::service(), handler)?;
+    /// # pool.stop()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn batch_handler<H>(
+        &self,
+        handler: H,
+    ) -> impl Fn(&[RecordRef<'_>]) -> Result<(), HandlerError> + Send + Sync + use<K, V, H>
+    where
+        H: Fn(Vec<TypedRecord<'_, K, V>>) -> Result<(), HandlerError> + Send + Sync + 'static,
+    {
+        let topic = self.clone();
+        move |records| {
+            let decoded =
+                records.iter().filter(|record| !topic.skips(record)).map(|record| topic.decode(*record));
+            let batch = decoded.collect::<Result<Vec<_>>>().map_err(HandlerError::permanent)?;
+            if batch.is_empty() { Ok(()) } else { handler(batch) }
+        }
     }
 
     /// Returns whether typed readers skip a record: one whose key was deleted, unless values are optional, and the

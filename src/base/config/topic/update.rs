@@ -89,6 +89,19 @@ impl TopicConfig {
         Ok(new)
     }
 
+    /// Returns the changes that give a topic with the settings `current` exactly these, but not fewer partitions.
+    /// Returns `None` if it has them.
+    pub(crate) fn changes_from(mut self, current: &TopicConfig) -> Option<TopicConfig> {
+        self.named.specified = self.every_property().into_iter().map(|(name, _)| name).collect();
+        if self.partitions <= current.partitions {
+            self.named.specified.remove(table::PARTITIONS);
+        }
+        // Some settings have another effect if they are set to their defaults, so that is a change too.
+        let stored = |config: &TopicConfig| (config.values(), config.named_defaults());
+        let is_same = current.updated(&self).is_ok_and(|new| stored(&new) == stored(current));
+        (!is_same).then_some(self)
+    }
+
     /// Keeps an event store usable after an update of its settings, which `self` already contains. Refuses more than
     /// one partition and the removal of the index by key. Restores the index of the header `tag` if the update has
     /// dropped it.

@@ -29,6 +29,15 @@ pub(super) trait Parts {
     fn add_omitted(&mut self, path: u64) {
         self.add(path, || 0);
     }
+
+    /// Called for a NaN or an infinite number. An error ends the walk.
+    fn check_non_finite(&mut self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    /// Called after the parts of a field of a struct.
+    #[inline]
+    fn end_field(&mut self, _name: &'static str) {}
 }
 
 /// Passes all parts of a value to `parts`. Their paths begin with `root`.
@@ -78,6 +87,34 @@ impl Parts for Omitted {
     #[inline]
     fn add_omitted(&mut self, path: u64) {
         self.0 = self.0.wrapping_add(path);
+    }
+}
+
+/// Returns the names of the fields that lead to the first NaN or infinite number of a value, if it has one. The keys of
+/// maps are left out, because they can be encrypted data.
+pub(super) fn fields_of_non_finite<T: Serialize>(value: &T) -> Option<Vec<&'static str>> {
+    let mut search = NonFinite(None);
+    let _ = walk(value, 0, &mut search);
+    search.0
+}
+
+/// The walk ends with an error at the number, so each field that ends after it is one that contains it.
+struct NonFinite(Option<Vec<&'static str>>);
+
+impl Parts for NonFinite {
+    fn name(_: &'static str) -> u64 {
+        0
+    }
+
+    fn add(&mut self, _: u64, _: impl FnOnce() -> u64) {}
+
+    fn check_non_finite(&mut self) -> Result<(), Error> {
+        self.0 = Some(Vec::new());
+        Err(ser::Error::custom("the search is over"))
+    }
+
+    fn end_field(&mut self, name: &'static str) {
+        self.0.iter_mut().for_each(|fields| fields.insert(0, name));
     }
 }
 
@@ -154,6 +191,9 @@ impl<P: Parts> Walk<'_, P> {
         } else {
             3
         };
+        if class != 0 {
+            self.parts.check_non_finite()?;
+        }
         // The second argument goes into the path, and has the size of the float and its `class`. The closure gives the
         // content, which is the same for all NaNs, whatever their bits.
         self.part(PathStep::Float, bytes << 2 | class, || if number.is_nan() { 0 } else { number.to_bits() })
@@ -374,7 +414,9 @@ macro_rules! structs {
 
             #[inline]
             fn serialize_field<T: Serialize + ?Sized>(&mut self, name: &'static str, value: &T) -> Result<(), Error> {
-                self.visit(P::name(name), value)
+                let visited = self.visit(P::name(name), value);
+                self.parts.end_field(name);
+                visited
             }
 
             fn skip_field(&mut self, name: &'static str) -> Result<(), Error> {
