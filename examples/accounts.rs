@@ -60,8 +60,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 /// Creates the accounts and the orders, unless they exist.
 fn prepare(store: &Store) -> Result<(), Box<dyn Error>> {
-    store.open_topic("accounts", TopicConfig::default().partitions(4))?;
-    store.open_topic("orders", TopicConfig::default())?;
+    store.declare_topic("accounts", TopicConfig::default().partitions(4))?;
+    store.declare_topic("orders", TopicConfig::default())?;
     if store.topic("orders")?.partition(0)?.try_high_watermark()? > 0 {
         return Ok(());
     }

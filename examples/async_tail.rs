@@ -43,7 +43,7 @@ async fn count(mut consumer: Consumer) -> Result<usize> {
 
 fn main() -> Result<()> {
     let store = Store::in_memory()?;
-    store.open_topic("ticks", TopicConfig::default().partitions(3))?;
+    store.declare_topic("ticks", TopicConfig::default().partitions(3))?;
     let mut consumer = store.consumer()?;
     consumer.assign_all(["ticks"])?;
     consumer.seek_to_beginning()?;

@@ -59,7 +59,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
     let csv = std::fs::read_to_string(args.next().unwrap_or_else(|| SAMPLE.to_owned()))?;
     let store = args.next().map_or_else(Store::in_memory, Store::open)?;
-    store.open_topic("flights", TopicConfig::default().partitions(4))?;
+    store.declare_topic("flights", TopicConfig::default().partitions(4))?;
     run(&store, &csv, |carriers| {
         println!("\ncarrier   flights   mean delay      longest");
         for (carrier, delays) in carriers {

@@ -19,7 +19,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     println!("A topic has two partitions, and the two consumers of a group share them:");
     let store = open()?;
-    store.open_topic("orders", TopicConfig::default().partitions(2).retention(WEEK))?;
+    store.declare_topic("orders", TopicConfig::default().partitions(2).retention(WEEK))?;
     let billing = store.group("billing");
     let mut consumers = [("A", billing.consume(["orders"])?), ("B", billing.consume(["orders"])?)];
     // Consumers join their group, and hand partitions over, when they poll.
@@ -54,7 +54,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     println!("  two weeks later, it begins at offset {}", partition.try_log_start_offset()?);
 
     println!("Compaction keeps the last record of each key. Of three prices, these remain:");
-    let prices = store.open_topic("prices", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT))?;
+    let prices =
+        store.declare_topic("prices", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT))?;
     send(&store, "prices", &[("apple", "40 cents"), ("pear", "55 cents"), ("apple", "45 cents")])?;
     store.compact_now("prices")?;
     for price in prices.partition(0)?.range(..)? {

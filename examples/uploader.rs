@@ -36,7 +36,7 @@ const DEVICE: &str = "UPLOADER_DEVICE";
 
 fn open(dir: &Path) -> Result<Store> {
     let store = Store::open(dir.join("buffer"))?;
-    store.open_topic("readings", TopicConfig::buffer_for("upload", BUFFER_BYTES))?;
+    store.declare_topic("readings", TopicConfig::buffer_for("upload", BUFFER_BYTES))?;
     Ok(store)
 }
 

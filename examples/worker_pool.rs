@@ -52,7 +52,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 fn run(threads: usize, csv: &str) -> Result<(Delays, Vec<String>), Box<dyn Error>> {
     let store = Store::in_memory()?;
-    store.open_topic("flights", TopicConfig::default().partitions(4))?;
+    store.declare_topic("flights", TopicConfig::default().partitions(4))?;
     let rows = write(&store, csv)?;
 
     let group = store.group("delays");

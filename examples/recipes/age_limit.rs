@@ -23,7 +23,7 @@ fn delete_jobs_before(store: &Store, topic: &str, time_ms: i64) -> Result<()> {
 fn main() -> std::result::Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let store = Store::open(dir.path())?;
-    let jobs = store.open_topic("jobs", TopicConfig::queue_for("workers", 20_000_000))?;
+    let jobs = store.declare_topic("jobs", TopicConfig::queue_for("workers", 20_000_000))?;
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as i64;
     let day_ms = Duration::from_secs(86_400).as_millis() as i64;
     let old = Record::to("jobs").value("old").timestamp_ms(now_ms - 2 * day_ms);

@@ -6,7 +6,7 @@ use logstead::{ErrorKind, ProducerConfig, Record, Result, Store, TopicConfig, he
 /// Stores every line of a file once, even if earlier runs stopped in the middle. Returns the numbers of the lines that
 /// this run has left out. Each file needs a `name` of its own, made of letters, digits and `._-`.
 fn import(store: &Store, name: &str, text: &str) -> Result<Vec<u64>> {
-    let topic = store.open_topic("lines", TopicConfig::default())?;
+    let topic = store.declare_topic("lines", TopicConfig::default())?;
     let producer = store.producer_with(ProducerConfig::default().producer_name(&format!("import-{name}")))?;
     // For each partition, the number of the last line that is stored in it.
     let mut done = Vec::new();

@@ -16,7 +16,7 @@ fn start_workers(
     store: &Store,
     print: impl Fn(u32) -> std::io::Result<()> + Send + Sync + 'static,
 ) -> Result<WorkerPool> {
-    store.open_topic("jobs", TopicConfig::queue_for("workers", 20_000_000))?; // bytes for each partition
+    store.declare_topic("jobs", TopicConfig::queue_for("workers", 20_000_000))?; // bytes for each partition
     let group = store.group("workers");
     let config = PoolConfig::service().threads(4).order_by(OrderBy::Key);
     group.run_with(group.consume(["jobs"])?, config, move |job| {

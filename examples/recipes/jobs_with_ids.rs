@@ -22,10 +22,10 @@ struct JobBook {
 
 impl JobBook {
     fn open(store: &Store) -> Result<JobBook> {
-        store.open_topic("jobs", TopicConfig::queue_for("workers", 20_000_000))?;
+        store.declare_topic("jobs", TopicConfig::queue_for("workers", 20_000_000))?;
         let month = Duration::from_secs(30 * 86_400); // then an id is forgotten
         let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT_DELETE).retention(month);
-        let states = store.open_topic("job-states", config.index_keys(true))?;
+        let states = store.declare_topic("job-states", config.index_keys(true))?;
         // A sender must not block on a full queue while it holds the mutex, which the workers need to drain the queue.
         let producer = store.producer_with(ProducerConfig::default().max_block(Duration::ZERO))?;
         Ok(JobBook { states, producer: Mutex::new(producer) })

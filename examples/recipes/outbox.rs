@@ -111,7 +111,7 @@ impl Database for InMemory {
 
 fn main() -> Result<()> {
     let store = Store::in_memory()?;
-    let log = store.open_topic("orders", TopicConfig::queue_for("billing", 20_000_000))?.partition(0)?;
+    let log = store.declare_topic("orders", TopicConfig::queue_for("billing", 20_000_000))?.partition(0)?;
     let outbox = vec!["2 apples".to_owned(), "1 pear".to_owned()];
     let mut database = InMemory { first_offset: 0, outbox, position: 0, invoices: 0 };
     relay(&mut database, &log)?;

@@ -14,7 +14,7 @@ fn start_reports<F>(store: &Store, reports: &[&str], write: F) -> Result<(Timers
 where
     F: Fn(&str) -> std::result::Result<(), HandlerError> + Send + Sync + 'static,
 {
-    store.open_topic("reports", TopicConfig::queue_for("reporters", 1_000_000))?;
+    store.declare_topic("reports", TopicConfig::queue_for("reporters", 1_000_000))?;
     let timers = store.timers("schedule")?;
     for name in reports {
         timers.repeat(name, Duration::from_secs(3_600), Record::to("reports").key(*name).value(*name))?;

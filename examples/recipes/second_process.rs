@@ -8,7 +8,7 @@ use std::time::Duration;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let store = Store::options().inbox(true).open(dir.path())?;
-    store.open_topic("orders", TopicConfig::buffer_for("export", 1 << 30))?;
+    store.declare_topic("orders", TopicConfig::buffer_for("export", 1 << 30))?;
     store.producer()?.send_all([Record::to("orders").value("2 apples")])?;
 
     // The other process. It continues at the committed offsets.

@@ -10,7 +10,7 @@ use logstead::{Acks, Record, Store, TopicConfig};
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let store = Store::open(dir.path())?;
-    let topic = store.open_topic("wal", TopicConfig::default().partitions(8))?;
+    let topic = store.declare_topic("wal", TopicConfig::default().partitions(8))?;
     let shards: Vec<_> = topic.iter_partitions().collect();
 
     for shard in &shards {

@@ -29,7 +29,7 @@ fn start_workers<F>(store: &Store, work: F) -> Result<WorkerPool>
 where
     F: Fn(&[u8]) -> std::result::Result<(), HandlerError> + Send + Sync + 'static,
 {
-    store.open_topic("jobs", TopicConfig::queue_for("workers", 1 << 30))?;
+    store.declare_topic("jobs", TopicConfig::queue_for("workers", 1 << 30))?;
     let config = PoolConfig::service()
         .threads(2)
         .order_by(OrderBy::Key)

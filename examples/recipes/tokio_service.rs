@@ -9,7 +9,7 @@ use logstead::pool::{HandlerError, Jobs, OrderBy, PoolConfig};
 use logstead::{Record, Store, TopicConfig};
 
 fn open_orders(store: &Store) -> logstead::Result<Jobs> {
-    store.open_topic("orders", TopicConfig::queue_for("billing", 20_000_000))?;
+    store.declare_topic("orders", TopicConfig::queue_for("billing", 20_000_000))?;
     let group = store.group("billing");
     group.jobs_with(group.consume(["orders"])?, PoolConfig::service().order_by(OrderBy::Key))
 }

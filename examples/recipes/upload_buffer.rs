@@ -24,7 +24,7 @@ fn start_uploads(
     store: &Store,
     post: impl Fn(&str) -> std::io::Result<u16> + Send + Sync + 'static,
 ) -> Result<WorkerPool> {
-    store.open_topic("readings", TopicConfig::buffer_for("upload", 20_000_000))?; // bytes
+    store.declare_topic("readings", TopicConfig::buffer_for("upload", 20_000_000))?; // bytes
     let group = store.group("upload");
     let config = PoolConfig::service().order_by(OrderBy::Key).batch_wait(Duration::from_millis(50));
     group.run_batches(group.consume(["readings"])?, config, move |readings| {

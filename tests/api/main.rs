@@ -25,5 +25,4 @@ mod other_processes;
 mod producing;
 mod retention;
 mod store;
-mod table;
 mod topics;

@@ -20,5 +20,6 @@ mod guides;
 mod jobs;
 mod recovery;
 mod stream;
+mod table;
 mod typed;
 mod values;

@@ -177,3 +177,103 @@ fn a_stream_reads_and_writes_typed_topics_and_groups_by_tuples() {
     assert_eq!(results, [("\"127.0.0.1\"", false), ("\"127.0.0.1\"", true)]);
     assert!(driver.push("logins", "x".to_owned(), true, 0).is_err());
 }
+
+#[test]
+fn a_batch_handler_gets_values_with_their_timestamps_and_only_a_bad_record_fails() {
+    let store = store(&["t", "dead"]);
+    let (topic, producer) = (TypedTopic::<(), u8>::without_keys("t", Plain), store.producer().unwrap());
+    topic.send_at(&producer, &(), &1, 1_000).unwrap();
+    producer.send(Record::to("t").value("no byte")).unwrap();
+    topic.send_at(&producer, &(), &3, 3_000).unwrap().wait().unwrap();
+    let (sender, handled) = std::sync::mpsc::channel();
+    let handler = topic.batch_handler(move |batch| {
+        Ok(batch.iter().try_for_each(|read| sender.send((read.value, read.record.timestamp_ms())))?)
+    });
+    let (group, config) = (store.group("g"), PoolConfig::default().on_error(OnError::dead_letter("dead")));
+    let pool = group.run_batches(group.consume(["t"]).unwrap(), config, handler).unwrap();
+    assert!(pool.wait_caught_up(PATIENCE).unwrap());
+    assert_eq!(Vec::from_iter(handled.try_iter()), [(1, 1_000), (3, 3_000)]);
+    assert_eq!(stored(&store, "dead").len(), 1);
+}
+
+#[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+struct Price {
+    amount: u64,
+}
+
+#[test]
+fn a_step_converts_only_the_values_that_were_stored_before_it() {
+    let steps: [fn(&mut serde_json::Value); 2] = [
+        |price| price["amount"] = price["amount"].as_u64().map(|euros| euros * 100).into(),
+        |price| price["amount"] = price["amount"].as_u64().map(|cents| cents + 1).into(),
+    ];
+    let release = |count| Json::with_upgrades::<Price>(&steps[..count]);
+    let of_release = |count| release(count).to_vec(&Price { amount: 5 }).unwrap();
+    let read = |json: &[u8]| release(2).decode(json).unwrap().amount;
+    assert_eq!([0, 1, 2].map(|count| read(&of_release(count))), [501, 6, 5]);
+    assert_eq!(read(br#"{"amount":5}"#), 501);
+    // Another program has written the JSON again.
+    assert_eq!(read(br#"{ "amount": 5, "$upgrades": 1 }"#), 6);
+    let error = release(1).decode(&of_release(2)).unwrap_err();
+    assert!(error.to_string().contains("a newer release"), "{error}");
+    assert!(release(2).decode(br#"{"$upgrades":"1","amount":5}"#).is_err());
+}
+
+#[test]
+fn any_value_survives_the_steps_but_no_key_and_no_reserved_field() {
+    use serde_json::{Value, json};
+    let (older, newer) = (Json::with_upgrades::<Value>(&[]), Json::with_upgrades::<Value>(&[|_| {}]));
+    for value in [json!(null), json!("$upgrades"), json!([{}]), json!({}), json!({"a": {"$b": 1}})] {
+        let stored = older.to_vec(&value).unwrap();
+        assert_eq!([older.decode(&stored).unwrap(), newer.decode(&stored).unwrap()], [value.clone(), value]);
+    }
+    let wide = Json::with_upgrades::<u128>(&[]);
+    assert_eq!(wide.decode(&wide.to_vec(&u128::MAX).unwrap()).unwrap(), u128::MAX);
+    assert!(
+        older.to_vec(&json!({"$upgrades": 7})).is_err() && older.to_vec(&json!({"$upgraded": 7})).is_err()
+    );
+    let error = TypedTopic::new("t", older, Plain).encode(&json!(1), &1_u8).unwrap_err();
+    assert!(error.to_string().contains("only for values"), "{error}");
+}
+
+#[test]
+fn the_error_for_a_nan_names_its_field() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Sensor {
+        celsius: f64,
+        limit: Option<f32>,
+    }
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Room {
+        sensors: BTreeMap<String, Sensor>,
+        area: f64,
+    }
+    for (celsius, limit, area, field) in [
+        (f64::NAN, None, f64::NAN, "`sensors.celsius`"),
+        (1.0, Some(f32::INFINITY), 1.0, "`sensors.limit`"),
+        (1.0, None, f64::NAN, "`area`"),
+    ] {
+        let room = Room { sensors: [("secret".to_owned(), Sensor { celsius, limit })].into(), area };
+        let error = TypedTopic::without_keys("t", Json).encode(&(), &room).unwrap_err().to_string();
+        assert!(error.contains(field) && error.contains("NaN") && !error.contains("secret"), "{error}");
+    }
+}
+
+#[test]
+fn values_that_have_only_a_codec_are_grouped_also_through_a_repartition() {
+    let prices =
+        TypedTopic::<String, Price>::new("prices", Plain, Json::with_upgrades(&[])).optional_values();
+    let app = Builder::new("sums");
+    let stream = app.stream_of(&prices);
+    let add = |_: &String, price: &Option<Price>, sum: u64| sum + price.as_ref().unwrap().amount;
+    stream.group_by_key_with(&prices).aggregate(|| 0, add).named("each");
+    let all = || stream.select_key(|_, _| "all".to_owned()).group_by_key_with(&prices);
+    all().aggregate(|| 0, add).named("sum");
+    all().count().named("count");
+    let mut driver = TestDriver::new(app).unwrap();
+    for (key, json) in [("a", Some(r#"{"amount":2}"#)), ("b", Some(r#"{"amount":3}"#)), ("a", None)] {
+        driver.push("prices", key.to_owned(), json.map(str::to_owned), 0).unwrap();
+    }
+    let row = |table, key: &str| driver.table::<String, u64>(table).unwrap().get(&key.to_owned()).unwrap();
+    assert_eq!([row("each", "a"), row("sum", "all"), row("count", "all")], [Some(2), Some(5), Some(2)]);
+}

@@ -129,6 +129,7 @@ const STREAMS: &[Cell] = &[Ratio("Kafka Streams"), Ratio("by hand")];
 const COMMITS: &[Cell] =
     &[Ratio("SQLite"), Ratio("fjall"), Ratio("raft-engine"), Ratio("logstead-no-journal")];
 const JOURNAL: &[Cell] = &[Ratio("logstead-no-journal")];
+const SQLITE: &[Cell] = &[Text("SQLite"), Ratio("SQLite")];
 const DELAYS: &[Cell] = &[Value("SQLite"), Value("fjall"), Value(PLAIN_FILE)];
 
 /// A row of `Producer::send` without a sync.
@@ -302,5 +303,12 @@ pub const TABLES: &[Table] = &[
         row("the same, 1 KiB", "cipher-scan-1024", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
         row("`Transaction::commit_async` over two topics, 16 in flight", "transactions", "/s",
             &[Text("SQLite"), Ratio("SQLite")]).of("logstead-async"),
+        row("`Table::get`, a thousand rows", "table-get-small", "/s", SQLITE),
+        row("the same, a million rows", "table-get-large", "/s", SQLITE),
+        row("`Table::put`, a thousand rows", "table-put-1-small", "/s", SQLITE),
+        row("the same, a million rows", "table-put-1-large", "/s", SQLITE),
+        row("`Table::put`, 8 threads, a thousand rows", "table-put-8-small", "/s", SQLITE),
+        row("the same, a million rows", "table-put-8-large", "/s", SQLITE),
+        row("opening a store and its table of a million rows, and a `get`", "table-open-large", "ms", SQLITE),
     ] },
 ];

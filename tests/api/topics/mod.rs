@@ -2,6 +2,7 @@
 
 mod catalog;
 mod changes;
+mod declared;
 mod keys;
 mod refusals;
 mod settings;

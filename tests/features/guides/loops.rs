@@ -300,21 +300,19 @@ pub(super) mod outbox {
 }
 
 pub(super) mod table {
-    include_guide::recipe!(sorted_table);
-
-    use std::time::Duration;
+    use logstead::TopicConfig;
+    use logstead::codec::Plain;
+    use logstead::typed::Table;
 
     use crate::guides::site::{Outcome, Program, Site, Started, piece_of};
 
     pub(in crate::guides) fn start(site: &Site) -> Started {
-        Ok(Box::new(Table::open(&site.store, "messages")?))
+        Ok(Box::new(Table::<u32, String>::open(&site.store, "messages", Plain, TopicConfig::default())?))
     }
 
-    impl Program for Table {
+    impl Program for Table<u32, String> {
         fn submit(&mut self, site: &Site, pieces: &[u32]) -> Outcome {
-            Ok(pieces
-                .iter()
-                .try_for_each(|piece| self.put(&piece.to_string(), site.work.text(*piece).as_bytes()))?)
+            Ok(pieces.iter().try_for_each(|piece| self.put(piece, &site.work.text(*piece)))?)
         }
 
         fn step(&mut self, _: &Site) -> Outcome {
@@ -322,34 +320,7 @@ pub(super) mod table {
         }
 
         fn done(&self, _: &Site) -> Outcome<Vec<u32>> {
-            self.keys("").map(|key| Ok(piece_of(self.get(&key)?.unwrap()))).collect()
-        }
-    }
-
-    #[test]
-    fn a_table_opens_a_topic_that_was_created_with_the_default_time_for_tombstones() {
-        let store = Store::in_memory().unwrap();
-        store
-            .create_topic("messages", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT))
-            .unwrap();
-        Table::open(&store, "messages").unwrap();
-        assert_eq!(store.topic("messages").unwrap().config().get_delete_retention(), Duration::from_secs(60));
-    }
-
-    #[test]
-    fn the_tombstones_of_an_empty_table_do_not_fill_its_store() {
-        let clock = logstead::clock::ManualClock::new(1_800_000_000_000);
-        let options =
-            crate::common::manual(&clock).disk(&logstead::testing::SimDisk::new(1)).max_store_bytes(1 << 20);
-        let store = options.open("/data").unwrap();
-        let mut table = Table::open(&store, "messages").unwrap();
-        // In five hours, the keys alone take three times the limit.
-        for minute in 0..300 {
-            let key = format!("{minute:010000}");
-            table.put(&key, b"hello").unwrap();
-            table.delete(&key).unwrap();
-            clock.advance(Duration::from_secs(60));
-            store.maintain().unwrap();
+            self.range(..).map(|row| Ok(piece_of(row?.1))).collect()
         }
     }
 }

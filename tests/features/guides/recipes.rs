@@ -51,8 +51,6 @@ recipes! {
     second_process: 1;
     shard_logs: 2;
     small_memory: 2;
-    sorted_table: 2;
-    table: 2;
     tokio_service: 2;
     upload_buffer: 2;
     view_indexes: 1;

@@ -110,7 +110,8 @@ fn service(store: &Store, dir: &Path) -> impl FnMut(u64) {
     store.create_topic("secret", small.clone().encrypted()).unwrap();
     store.create_topic("latest", small.clone().cleanup_policy(CleanupPolicy::COMPACT).plain()).unwrap();
     store.create_topic("sums", small.clone().plain()).unwrap();
-    let (group, timers) = (store.group("copy").from_beginning(), store.timers_with("due", small.plain()).unwrap());
+    let (group, timers) =
+        (store.group("copy").from_beginning(), store.timers_with("due", small.plain()).unwrap());
     let mut consumer = group.consumer().unwrap();
     consumer.subscribe(["in"]).unwrap();
     let pool =

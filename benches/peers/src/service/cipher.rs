@@ -18,8 +18,9 @@ fn run(step: &Step<'_>, bytes: usize) {
     let (count, values, key) = (step.size.bytes / bytes as u64, values(bytes), Key::random().unwrap());
     let open = || Store::options().keyring(key.clone()).open(step.dir.join(bytes.to_string())).unwrap();
     let (store, config) = (open(), TopicConfig::keep_all().durability(Durability::PageCache));
-    let topic =
-        store.create_topic("t", if step.side == "logstead" { config.encrypted() } else { config.plain() }).unwrap();
+    let topic = store
+        .create_topic("t", if step.side == "logstead" { config.encrypted() } else { config.plain() })
+        .unwrap();
     let config = ProducerConfig::default().acks(Acks::Leader).compression(Compression::None);
     let producer = store.producer_with(config).unwrap();
     let sent = rate_of(count, || {

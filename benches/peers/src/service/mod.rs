@@ -11,6 +11,7 @@ mod events;
 mod journal;
 mod nexmark;
 mod replay;
+mod table;
 mod transactions;
 mod views;
 
@@ -41,6 +42,7 @@ pub const GROUPS: &[Group] = &[
     views::PAGES,
     views::INDEX,
     views::UPDATE,
+    table::GROUP,
     count::GROUP,
     nexmark::GROUP,
 ];

@@ -30,7 +30,7 @@ impl Deadlines {
         events: &Events,
         rooms: Aggregates<Room>,
     ) -> logstead::Result<Deadlines> {
-        store.open_topic(UNPAID, TopicConfig::default())?;
+        store.declare_topic(UNPAID, TopicConfig::default())?;
         let group = store.group("cancel-unpaid");
         let events_of_pool = events.clone();
         let pool = group.run_with(group.consume([UNPAID])?, PoolConfig::service(), move |record| {

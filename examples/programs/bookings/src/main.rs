@@ -69,15 +69,19 @@ impl Service {
     fn open(store: &Store, pay_within_ms: u64, running: watch::Receiver<()>) -> logstead::Result<Service> {
         let events = Events::open(store, "bookings")?;
         let rooms = events.aggregates().snapshots_with("rooms", 100, codec::Json)?;
-        let guests =
-            events.view_with("guests", events.query_of::<Change>(), ViewConfig::new(codec::Json), |event, rows| {
+        let guests = events.view_with(
+            "guests",
+            events.query_of::<Change>(),
+            ViewConfig::new(codec::Json),
+            |event, rows| {
                 match event.decode()? {
                     Change::Booked { room, day, guest } => rows.put((room, day), &guest)?,
                     Change::Paid { .. } => {}
                     Change::Cancelled { room, day, .. } => rows.delete((room, day))?,
                 }
                 Ok(())
-            })?;
+            },
+        )?;
         guests.update()?;
         Ok(Service { events, rooms, guests, pay_within_ms, running })
     }
@@ -129,7 +133,8 @@ async fn list(
 /// Sends all changes, and then the new ones. A browser that reconnects sends the id of the last one that it has got.
 async fn feed(State(service): State<Service>, headers: HeaderMap) -> Result<impl IntoResponse, Failure> {
     let last = headers.get("last-event-id").map(|id| id.to_str().unwrap_or_default().parse::<Bookmark>());
-    let events = service.events.follow_from(service.events.query_of::<Change>(), last.transpose()?)?.into_async();
+    let events =
+        service.events.follow_from(service.events.query_of::<Change>(), last.transpose()?)?.into_async();
     let messages = events.map(|event| -> Result<_, axum::BoxError> {
         let event = event?;
         Ok(sse::Event::default().id(event.bookmark().to_string()).json_data(event.decode::<Change>()?)?)

@@ -63,7 +63,7 @@ pub fn to_topic(
     let time = times.as_ref().map_or("0", |times| &times.column);
     let rows = store.open_topic(&table.name, TopicConfig::default())?;
     let compacted = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
-    let positions = store.open_topic("positions", compacted)?;
+    let positions = store.declare_topic("positions", compacted)?;
     // Because of the name, an earlier program that still copies this table cannot commit anything from now on.
     let producer =
         store.producer_with(ProducerConfig::default().producer_name(&format!("rows-of-{}", table.name)))?;

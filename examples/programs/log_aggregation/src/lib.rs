@@ -36,7 +36,7 @@ where
 {
     // The last lines before a power cut may be lost, but not those before a crash of the program.
     let config = TopicConfig::default().durability(Durability::PageCache).index_headers([LEVEL]);
-    store.open_topic(TOPIC, config)?;
+    store.declare_topic(TOPIC, config)?;
     let (queue, waiting) = sync_channel(QUEUE);
     let producer = store.producer()?;
     let dropped = Arc::new(AtomicU64::new(0));

@@ -39,7 +39,7 @@ async fn main() -> Result<()> {
     let signal = stop_signal()?;
 
     let store = Store::open(dir.join("store"))?;
-    let orders = store.open_topic(TOPIC, TopicConfig::queue_for(GROUP, QUEUE_BYTES))?.partition(0)?;
+    let orders = store.declare_topic(TOPIC, TopicConfig::queue_for(GROUP, QUEUE_BYTES))?.partition(0)?;
     let open_database = || Database::open(&dir.join("shop.db"));
     let Some(count) = count else {
         open_database()?.continue_with(orders.try_log_start_offset()?, orders.try_high_watermark()?)?;

@@ -37,7 +37,7 @@ struct Order {
 
 fn main() -> Result<()> {
     let store = Store::in_memory()?;
-    let orders = store.open_topic("orders", TopicConfig::default())?;
+    let orders = store.declare_topic("orders", TopicConfig::default())?;
     let producer = store.producer()?;
     let mut registry = Registry::open(&store)?;
 
