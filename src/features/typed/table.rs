@@ -37,8 +37,8 @@ const SEGMENT_BYTES: u64 = 16 << 20;
 /// # Ok::<(), logstead::Error>(())
 /// ```
 ///
-/// The last write of a key wins. If a new value depends on the old one, hold a lock of your own from the `get` to the
-/// end of the write.
+/// The last record of a key wins, which need not be that of the transaction that is committed last. If that matters, or
+/// if a new value depends on the old one, hold a lock of your own until the write or the commit has returned.
 #[doc(alias = "key-value", alias = "map")]
 pub struct Table<K, V>(Arc<TableInner<K, V>>);
 

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use logstead::clock::ManualClock;
-use logstead::codec::Plain;
+use logstead::codec::{Codec, Ordered, Plain};
 use logstead::testing::SimDisk;
 use logstead::typed::Table;
-use logstead::{Producer, Result, Store, TopicConfig, Transaction};
+use logstead::{Record, Result, Store, TopicConfig, Transaction};
 
 use crate::common::{self, Random, manual};
 
@@ -25,7 +25,7 @@ struct Life {
     table: Table<Key, Vec<u8>>,
     follower: Table<Key, Vec<u8>>,
     /// With the changes that a commit makes. A later write of a key outside of the transaction replaces its change.
-    open: Option<(Producer, Transaction, Changes)>,
+    open: Option<(Transaction, Changes)>,
 }
 
 struct World {
@@ -76,7 +76,7 @@ impl World {
             Err(error) if error.is_full() && value.is_some() && self.has_limit => self.refusals += 1,
             written => {
                 written?;
-                self.life.open.as_mut().map(|(.., changes)| changes.remove(&key));
+                self.life.open.as_mut().map(|(_, changes)| changes.remove(&key));
                 apply(&mut self.rows, key, value);
             }
         }
@@ -85,25 +85,26 @@ impl World {
 
     fn write_in_transaction(&mut self, key: Key, value: Option<Vec<u8>>) -> Result<()> {
         let Life { store, table, open, .. } = &mut self.life;
-        let (producer, transaction, changes) = match open {
+        let (transaction, changes) = match open {
             Some(open) => open,
-            None => {
-                let producer = store.producer()?;
-                open.insert((producer.clone(), producer.begin()?, BTreeMap::new()))
-            }
+            None => open.insert((store.producer()?.begin()?, BTreeMap::new())),
         };
         match &value {
             Some(value) => table.put_in(transaction, &key, value)?,
             None => table.delete_in(transaction, &key)?,
         }
-        // The order of the records in the log decides, so the record must not wait in its producer.
-        producer.flush()?;
+        // The order of the records in the log decides, so the record must not wait in its producer. Waiting for a later
+        // record of its partition writes it too.
+        let (topic, bytes_of) = (store.topic("t")?, |key: Key| Ordered.to_vec(&key).unwrap());
+        let is_beside = |other: &Vec<u8>| topic.partition_for_key(other) == topic.partition_for_key(&bytes_of(key));
+        let unused_key = (0..).map(|number| bytes_of((9, number))).find(is_beside).unwrap();
+        transaction.send(Record::to(&topic).key(&unused_key))?.wait()?;
         changes.insert(key, value);
         Ok(())
     }
 
     fn end_transaction(&mut self) -> Result<()> {
-        let Some((_producer, transaction, changes)) = self.life.open.take() else { return Ok(()) };
+        let Some((transaction, changes)) = self.life.open.take() else { return Ok(()) };
         if self.random.one_in(3) {
             return transaction.abort();
         }
@@ -168,9 +169,13 @@ impl World {
 
     fn check_order(&mut self, table: &Table<Key, Vec<u8>>) -> Result<()> {
         let (from, to) = (self.key(), self.key());
-        let expect = |found: Result<Vec<_>>, is_wanted: &dyn Fn(&Key) -> bool| {
-            let expected = self.rows.clone().into_iter().filter(|(key, _)| is_wanted(key));
-            found.map(|found| assert!(expected.eq(found), "the rows of {from:?}..{to:?}"))
+        let expect = |found: Result<Vec<_>>, is_wanted: &dyn Fn(&Key) -> bool| -> Result<()> {
+            let (found, mut expected) = (found?, Vec::from_iter(self.rows.clone()));
+            expected.retain(|(key, _)| is_wanted(key));
+            let keys = |rows: &[(Key, _)]| Vec::from_iter(rows.iter().map(|(key, _)| *key));
+            assert_eq!(keys(&found), keys(&expected));
+            assert!(found == expected, "the values differ");
+            Ok(())
         };
         let backwards = table.prefix((from.0,)).rev().collect::<Result<Vec<_>>>();
         expect(backwards.map(|rows| rows.into_iter().rev().collect()), &|key| key.0 == from.0)?;
