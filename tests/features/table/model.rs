@@ -96,7 +96,8 @@ impl World {
         // The order of the records in the log decides, so the record must not wait in its producer. Waiting for a later
         // record of its partition writes it too.
         let (topic, bytes_of) = (store.topic("t")?, |key: Key| Ordered.to_vec(&key).unwrap());
-        let is_beside = |other: &Vec<u8>| topic.partition_for_key(other) == topic.partition_for_key(&bytes_of(key));
+        let is_beside =
+            |other: &Vec<u8>| topic.partition_for_key(other) == topic.partition_for_key(&bytes_of(key));
         let unused_key = (0..).map(|number| bytes_of((9, number))).find(is_beside).unwrap();
         transaction.send(Record::to(&topic).key(&unused_key))?.wait()?;
         changes.insert(key, value);
@@ -227,4 +228,11 @@ fn a_table_has_the_rows_of_a_map() {
         let seed = first + number as u64;
         common::telling(|| format!("replay with LOGSTEAD_SEED={seed}"), || run(seed).unwrap());
     });
+}
+
+/// In these runs, the snapshot at the base of a segment lists a transaction as open, and a compaction removes that
+/// transaction with its marker. A change of the steps needs other seeds.
+#[test]
+fn a_transaction_that_a_compaction_has_removed_is_not_in_doubt_after_a_crash() -> Result<()> {
+    [11, 33].into_iter().try_for_each(run)
 }
