@@ -159,8 +159,10 @@ impl Topic {
     /// Returns the errors of [`Partition::last_of`].
     pub fn last_of<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> Result<Option<SharedRecord>> {
         // In a topic that has got more partitions, the key can be in several of them. The last record is in the last
-        // group that has any.
-        for group in self.ranges_of(key.as_ref())?.iter().rev() {
+        // group that has any. The newest group is searched again at the end, because a record that it has got
+        // meanwhile can have replaced those in the others.
+        let groups = self.ranges_of(key.as_ref())?;
+        for group in groups.iter().rev().chain(groups.last().filter(|_| groups.len() > 1)) {
             // A single range that covers a whole partition needs only one lookup in its index.
             let last = match group[..] {
                 [(partition, Range { start: 0, end: Offset::MAX })] => {

@@ -66,6 +66,10 @@ impl SortedKeys {
             let (_, end) = *goal.get_or_insert((version, log.high_watermark()));
             let stable_step = log.read_step(stable, end)?;
             let unstable_step = if stable_step.is_none() { log.read_step(unstable, end)? } else { None };
+            // A compaction during the read can have removed the abort of a tombstone that was read.
+            if log.version() != version {
+                continue;
+            }
 
             let mut all = self.0.lock();
             let keys = PartitionKeys::of(&mut all, partition, log_start);
