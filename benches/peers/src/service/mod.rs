@@ -12,6 +12,7 @@ mod journal;
 mod nexmark;
 mod pipeline;
 mod replay;
+mod table;
 mod transactions;
 mod views;
 
@@ -44,6 +45,7 @@ pub const GROUPS: &[Group] = &[
     views::PAGES,
     views::INDEX,
     views::UPDATE,
+    table::GROUP,
     count::GROUP,
     nexmark::GROUP,
 ];
