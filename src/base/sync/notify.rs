@@ -84,7 +84,7 @@ impl Drop for Notify {
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
     waiting: AtomicUsize,
-    waiters: Mutex<Vec<Weak<Notify>>>,
+    waiters: Mutex<Vec<Weak<dyn callback::Listener>>>,
     /// The flags that the next change sets.
     flags: Mutex<Vec<ChangeFlag>>,
     has_flags: AtomicBool,
@@ -93,17 +93,15 @@ pub(crate) struct Waiters {
 }
 
 impl Waiters {
-    /// Registers a reader. Its entry is removed some time after its [`Notify`] is dropped.
-    pub(crate) fn add(&self, notify: &Arc<Notify>) {
+    /// Registers a reader. It has one entry, which is removed some time after it is dropped.
+    pub(crate) fn add(&self, notify: &Arc<impl callback::Listener + 'static>) {
         let mut waiters = self.waiters.lock();
-        waiters.retain(|notify| notify.strong_count() > 0);
-        waiters.push(Arc::downgrade(notify));
+        waiters.retain(|added| is_other_reader(added, notify));
+        waiters.push(Arc::downgrade(notify) as Weak<dyn callback::Listener>);
     }
 
     pub(crate) fn remove(&self, notify: &Arc<Notify>) {
-        self.waiters
-            .lock()
-            .retain(|added| added.strong_count() > 0 && !std::ptr::eq(added.as_ptr(), Arc::as_ptr(notify)));
+        self.waiters.lock().retain(|added| is_other_reader(added, notify));
     }
 
     /// Counts a reader that is about to sleep. It must check the high watermark once more before it sleeps.
@@ -152,12 +150,17 @@ impl Waiters {
         // The flag is read before the swap, so that the usual case writes nothing.
         let must_wake = self.must_wake.load(Ordering::SeqCst) && self.must_wake.swap(false, Ordering::SeqCst);
         if must_wake || self.are_waiting() {
-            let readers: Vec<Arc<Notify>> = self.waiters.lock().iter().filter_map(Weak::upgrade).collect();
+            let readers: Vec<_> = self.waiters.lock().iter().filter_map(Weak::upgrade).collect();
             for notify in readers {
                 callback::notify(notify);
             }
         }
     }
+}
+
+/// Returns whether `added` still exists, and is not `reader`.
+fn is_other_reader<T>(added: &Weak<dyn callback::Listener>, reader: &Arc<T>) -> bool {
+    added.strong_count() > 0 && !std::ptr::addr_eq(added.as_ptr(), Arc::as_ptr(reader))
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ mod erasing_beside;
 mod erasing_history;
 mod erasing_model;
 mod erasing_views;
+mod feeds;
 mod following;
 mod index_model;
 mod indexes;
