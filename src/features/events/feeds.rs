@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
+use std::ops::RangeInclusive;
 
 use super::kinds::Types;
 use super::query::QueryItem;
@@ -51,6 +52,8 @@ struct State {
     feeds: BTreeMap<(u64, FeedId), Arc<Notify>>,
     /// Each due feed, with the high watermark at which that ends.
     due: BTreeMap<FeedId, (Arc<Notify>, Offset)>,
+    /// All feeds are due up to this high watermark.
+    all_due_until: Option<Offset>,
     /// The records before this position have made their feeds due.
     known_end: LogPosition,
     /// The number of registered types at the last append.
@@ -61,11 +64,15 @@ struct State {
 
 impl State {
     fn make_due(&mut self, interest: u64, until: Offset) {
-        for ((_, id), notify) in self.feeds.range((interest, 0)..=(interest, FeedId::MAX)) {
+        for ((_, id), notify) in self.feeds.range(entries_of(interest)) {
             let (_, due_until) = self.due.entry(*id).or_insert_with(|| (Arc::clone(notify), until));
             *due_until = until.max(*due_until);
         }
     }
+}
+
+fn entries_of(interest: u64) -> RangeInclusive<(u64, FeedId)> {
+    (interest, 0)..=(interest, FeedId::MAX)
 }
 
 impl Feeds {
@@ -114,11 +121,17 @@ impl Listener for Feeds {
         let end = log.map(|log| log.position(log.log_end()));
         // A running append calls this again when it ends.
         if end.is_none_or(|end| end != state.known_end && !state.is_appending) {
-            state.make_due(self.hasher.hash_one(Interest::Unknown), end.map_or(0, |end| end.offset));
+            state.all_due_until = state.all_due_until.max(Some(end.map_or(0, |end| end.offset)));
             state.known_end = end.unwrap_or(state.known_end);
         }
         let high_watermark = log.map_or(0, OpenedPartition::high_watermark);
-        let due = Vec::from_iter(state.due.values().map(|(notify, _)| Arc::clone(notify)));
+        let due = if state.all_due_until.is_some() {
+            let all = state.feeds.range(entries_of(self.hasher.hash_one(Interest::Unknown)));
+            Vec::from_iter(all.map(|(_, notify)| Arc::clone(notify)))
+        } else {
+            Vec::from_iter(state.due.values().map(|(notify, _)| Arc::clone(notify)))
+        };
+        state.all_due_until.take_if(|until| *until <= high_watermark);
         state.due.retain(|_, (_, until)| *until > high_watermark);
         drop(state);
         for notify in due {
@@ -139,10 +152,10 @@ impl Appending<'_> {
         let has_missed_changes = (state.known_end, state.known_types) != (start, types.len());
         state.known_end = start.at(end);
         state.known_types = types.len();
-        let mut make_due = |interest: Interest<'_>| state.make_due(feeds.hasher.hash_one(interest), end);
         if has_missed_changes {
-            return make_due(Interest::Unknown);
+            state.all_due_until = Some(end);
         }
+        let mut make_due = |interest: Interest<'_>| state.make_due(feeds.hasher.hash_one(interest), end);
         for part in &append.parts {
             make_due(Interest::Stream(&part.stream));
         }
