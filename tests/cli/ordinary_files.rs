@@ -320,6 +320,8 @@ fn a_zone_is_never_taken_for_a_clock_nor_a_clock_for_a_zone() {
     for (time, format) in [
         ("2026-03-14T10:00:00Z", Some("%Y-%m-%dT%H:%M:%SZ")),
         ("14/03/2026 10:00 UTC", Some("%d/%m/%Y %H:%M UTC")),
+        ("Mar 14 10:00:00 UTC 2026", Some("%b %d %H:%M:%S UTC %Y")),
+        ("2026-03-14 05:00 -0500", None),
         ("2026-03-14 06:00 America/New_York", None),
         ("2026-03-14 05:00:00-05:00", None),
         ("2026-03-14 05:00-05:00", Some("%Y-%m-%d %H:%M%:z")),
@@ -331,8 +333,10 @@ fn a_zone_is_never_taken_for_a_clock_nor_a_clock_for_a_zone() {
         let ran = crate::shell::ran(shell.command(&line).env("TZ", "Europe/Berlin").output().unwrap());
         assert_eq!((ran.code, shell.stored("t")[0].time_ms), (0, TEN_UTC_MS), "{time}");
     }
-    for slot in ["14.03.2026 14:00-15:30", "2026-03-14 09:00-10:00", "2026-03-14 09:00 -10:00"] {
-        assert_refused(format!("at\n{slot}\n"), "--time at", &["a second clock"]);
+    for slot in
+        ["14:00-15:30", "09:00-10", "0900-1030", "9:00 AM-10:30", "09:00:00-10:00:00", "14:00:00-15:30"]
+    {
+        assert_refused(format!("at\n2026-03-14 {slot}\n"), "--time at", &["a second clock"]);
     }
 }
 

@@ -11,7 +11,8 @@ const DATES: &str = "%Y-%m-%d|%Y/%m/%d|%Y.%m.%d|%d/%m/%Y|%m/%d/%Y|%d.%m.%Y|%d. %
 /// The forms of a month, which stands for its first day.
 const MONTHS: [&str; 6] = ["%Y-%m", "%Y/%m", "%m/%Y", "%b %Y", "%B %Y", "%b-%Y"];
 const CLOCKS: &str = "%H:%M:%S%.f|%H:%M:%S,%f|%H:%M|%I:%M:%S%.f %p|%I:%M %p|%H-%M-%S%.f|%H-%M|%H.%M.%S%.f";
-pub(super) const UTC_NAMES: [&str; 3] = ["UTC", "GMT", "Z"];
+/// No zone is further behind UTC.
+const HOURS_BEHIND_MAX: u8 = 12;
 const OFFSETS: [&str; 3] = ["%:z", "%z", "%:::z"];
 /// A year with fewer digits does not name its century, and can be taken for a day.
 const FIRST_YEAR: i16 = 1_000;
@@ -35,11 +36,16 @@ pub(super) fn parse(text: &str) -> Result<(DateTime, Option<TimeZone>), String> 
     Ok((day.to_datetime(clock), zone))
 }
 
-/// Returns whether a text ends like `14.03.2026 14:00-15:30`. An offset follows a `T` or a clock with seconds.
+/// Returns whether a text ends like `14.03.2026 14:00-15:30`. After a space, a clock needs seconds for a minus to
+/// begin an offset from UTC, and that offset must exist.
 pub(super) fn is_time_slot(text: &str) -> bool {
     let Some((start, end)) = text.rsplit_once('-') else { return false };
-    let is_clock = |text: &str| BrokenDownTime::parse("%H:%M", text.trim()).is_ok();
-    is_clock(end) && start.trim_end().rsplit_once(' ').is_some_and(|(_, clock)| is_clock(clock))
+    let Some((_date, clock)) = start.rsplit_once(' ') else { return false };
+    let colons = |text: &str| text.matches(':').count();
+    let is_figures = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit() || byte == b':');
+    let is_beyond_zones = end.get(..2).and_then(|hours| hours.parse::<u8>().ok()) > Some(HOURS_BEHIND_MAX);
+    let is_short_clock = clock.len() > 2 && is_figures(clock) || ["AM", "PM"].contains(&clock);
+    is_figures(end) && if colons(clock) == 2 { colons(end) == 2 || is_beyond_zones } else { is_short_clock }
 }
 
 pub(super) fn not_a_time() -> String {
@@ -115,7 +121,7 @@ fn zone(text: &str) -> Option<TimeZone> {
     if text.contains('/') {
         return TimeZone::get(text).ok();
     }
-    let offset = UTC_NAMES.iter().find_map(|name| text.strip_prefix(name)).unwrap_or(text);
+    let offset = ["UTC", "GMT", "Z"].iter().find_map(|name| text.strip_prefix(name)).unwrap_or(text);
     if offset.is_empty() {
         return Some(TimeZone::UTC);
     }

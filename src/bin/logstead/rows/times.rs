@@ -168,7 +168,7 @@ impl TimeColumn {
             return Ok(parsed.to_timestamp().map_err(misfit)?.as_millisecond());
         }
         let zone = parsed.iana_time_zone().map(TimeZone::get).transpose().map_err(misfit)?;
-        let has_literal_utc = dates::UTC_NAMES.iter().any(|name| pattern.ends_with(name));
+        let has_literal_utc = pattern.contains("UTC") || pattern.contains("GMT") || pattern.ends_with('Z');
         let zone = if has_literal_utc { Some(TimeZone::UTC) } else { zone };
         self.in_zone(parsed.to_datetime().map_err(misfit)?, zone.as_ref())
     }
