@@ -277,3 +277,12 @@ fn values_that_have_only_a_codec_are_grouped_also_through_a_repartition() {
     let row = |table, key: &str| driver.table::<String, u64>(table).unwrap().get(&key.to_owned()).unwrap();
     assert_eq!([row("each", "a"), row("sum", "all"), row("count", "all")], [Some(2), Some(5), Some(2)]);
 }
+
+#[test]
+fn plain_json_does_not_misread_the_value_of_a_release_with_steps() {
+    use serde_json::{Value, json};
+    let newer = Json::with_upgrades::<Value>(&[|_| {}]).to_vec(&json!({"amount": 500})).unwrap();
+    let refusal = Codec::<Value>::decode(&Json, &newer).unwrap_err();
+    assert!(refusal.to_string().contains("newer release"), "{refusal}");
+    assert!(Json.to_vec(&json!({"amount": 1})).is_ok() && Json.to_vec(&json!({"$upgrades": 1})).is_err());
+}

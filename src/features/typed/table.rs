@@ -62,7 +62,7 @@ impl<K: Key + 'static, V: 'static> Table<K, V> {
     /// Opens the table in the topic `name`, whose values have the codec `values`. This reads no rows.
     ///
     /// It passes `config` to [`Store::declare_topic`], with compaction and the index by key added. Segments have 16 MiB
-    /// unless you set their size. With [`CleanupPolicy::COMPACT_DELETE`], retention deletes old rows too. A read-only
+    /// unless you set their size. With a limit on the age or the size, retention deletes old rows too. A read-only
     /// store ignores `config`, and its table follows the process that writes.
     ///
     /// # Errors
@@ -84,7 +84,12 @@ impl<K: Key + 'static, V: 'static> Table<K, V> {
         let largest_batch = config.get_max_message_bytes();
         let mut config = config.index_keys(true);
         if !is_compacted(&config) {
-            config = config.cleanup_policy(CleanupPolicy::COMPACT);
+            let has_limit = config.get_retention().is_some() || config.get_retention_bytes().is_some();
+            config = config.cleanup_policy(if has_limit {
+                CleanupPolicy::COMPACT_DELETE
+            } else {
+                CleanupPolicy::COMPACT
+            });
         }
         if !config.is_set("segment.bytes") {
             config = config.segment_bytes(SEGMENT_BYTES.max(largest_batch as u64));

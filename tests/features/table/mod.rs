@@ -213,3 +213,16 @@ fn the_tombstones_of_an_empty_table_do_not_fill_its_store() {
         store.maintain().unwrap();
     }
 }
+
+#[test]
+fn a_table_with_an_age_limit_loses_its_old_rows() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let clock = clock();
+    let store = manual(&clock).disk(&SimDisk::new(1)).open("/s").unwrap();
+    let sessions =
+        Table::<i64, u32>::open(&store, "t", Plain, TopicConfig::default().retention(HOUR)).unwrap();
+    sessions.put(&1, &0).unwrap();
+    clock.advance(10 * HOUR);
+    store.run_retention_now().unwrap();
+    assert_eq!(sessions.get(&1).unwrap(), None);
+}

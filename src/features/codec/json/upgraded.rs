@@ -6,12 +6,20 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{Codec, CodecError, Fixed, Json, has_key};
+use super::{Codec, CodecError, Fixed, Json, has_key, parse};
 use crate::features::codec::IS_KEY;
 
 const STEPS_FIELD: &str = "$upgrades";
 /// The field that has a value which is no object, and so has no place for [`STEPS_FIELD`].
 const VALUE_FIELD: &str = "$upgraded";
+
+/// How each value of this codec begins.
+pub(super) const MARK: &[u8] = br#"{"$upgrades":"#;
+
+#[cold]
+pub(super) fn reserved_key() -> CodecError {
+    Fixed::error("it has the key $upgrades or $upgraded, which the codec reserves")
+}
 
 struct Upgraded {
     steps: Vec<fn(&mut Value)>,
@@ -26,7 +34,9 @@ impl Json {
     ///
     /// A value is stored with the number of steps in the further field `"$upgrades"`, and one without that field takes
     /// all steps. A value that is no object is stored in the field `"$upgraded"`. After a rollback, this codec refuses
-    /// the values that have more steps than it knows. It cannot encode keys, because a step would change their bytes.
+    /// the values that have more steps than it knows, and plain `Json` refuses all of them. It cannot encode keys,
+    /// because a step would change their bytes. A step gets a `Value`, so an old value with an integer beyond 64 bits
+    /// is refused.
     ///
     /// ```
     /// use logstead::codec::{Codec, Json};
@@ -58,7 +68,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Upgraded {
         }
         let json = Json.to_vec(value)?;
         if has_key(&json, [STEPS_FIELD, VALUE_FIELD]) {
-            return Err(Fixed::error("it has the key $upgrades or $upgraded, which the codec reserves"));
+            return Err(reserved_key());
         }
         out.extend_from_slice(self.start.as_bytes());
         match &json[..] {
@@ -78,7 +88,7 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Upgraded {
                 None => Json.decode(&[b"{", fields].concat()),
             };
         }
-        let mut json: Value = Json.decode(bytes)?;
+        let mut json: Value = parse(bytes)?;
         let mut take = |field| json.as_object_mut()?.remove(field);
         let done = take(STEPS_FIELD).map_or(Ok(0), usize::deserialize)?;
         let mut json = take(VALUE_FIELD).unwrap_or(json);
