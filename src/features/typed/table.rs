@@ -8,7 +8,7 @@ use super::keys::{KeyRange, SortedKeys};
 use crate::base::debug::debug_fields;
 use crate::features::codec::{Codec, Key, Ordered, Prefix};
 use crate::{
-    CleanupPolicy, ErrorKind, Producer, ProducerConfig, Record, Result, Store, Topic, TopicConfig,
+    CleanupPolicy, Error, ErrorKind, Producer, ProducerConfig, Record, Result, Store, Topic, TopicConfig,
     Transaction,
 };
 
@@ -62,12 +62,13 @@ impl<K: Key + 'static, V: 'static> Table<K, V> {
     /// Opens the table in the topic `name`, whose values have the codec `values`. This reads no rows.
     ///
     /// It passes `config` to [`Store::declare_topic`], with compaction and the index by key added. Segments have 16 MiB
-    /// unless you set their size. With a limit on the age or the size, retention deletes old rows too. A read-only
+    /// unless you set their size. With a limit on the age, retention deletes old rows too. A read-only
     /// store ignores `config`, and its table follows the process that writes.
     ///
     /// # Errors
     /// Returns [`ErrorKind::InvalidTopic`] if the topic exists and is not compacted, and the errors of
-    /// [`Store::declare_topic`]. A read-only store returns [`ErrorKind::UnknownTopic`] if there is no such topic.
+    /// [`Store::declare_topic`]. A limit on the size without a compacting policy is [`ErrorKind::InvalidConfig`].
+    /// A read-only store returns [`ErrorKind::UnknownTopic`] if there is no such topic.
     pub fn open(store: &Store, name: &str, values: impl Codec<V>, config: TopicConfig) -> Result<Self> {
         let is_compacted = |config: &TopicConfig| {
             [CleanupPolicy::COMPACT, CleanupPolicy::COMPACT_DELETE].contains(&config.get_cleanup_policy())
@@ -84,8 +85,13 @@ impl<K: Key + 'static, V: 'static> Table<K, V> {
         let largest_batch = config.get_max_message_bytes();
         let mut config = config.index_keys(true);
         if !is_compacted(&config) {
-            let has_limit = config.get_retention().is_some() || config.get_retention_bytes().is_some();
-            config = config.cleanup_policy(if has_limit {
+            if let Some(bytes) = config.get_retention_bytes() {
+                let why = "replaced rows count too, so a table would lose live ones far below this limit; leave it \
+                           out, and use hold_for to keep changes for a group";
+                return Err(Error::invalid_config("retention.bytes", bytes, why));
+            }
+            let expires = config.get_retention().is_some();
+            config = config.cleanup_policy(if expires {
                 CleanupPolicy::COMPACT_DELETE
             } else {
                 CleanupPolicy::COMPACT

@@ -226,3 +226,12 @@ fn a_table_with_an_age_limit_loses_its_old_rows() {
     store.run_retention_now().unwrap();
     assert_eq!(sessions.get(&1).unwrap(), None);
 }
+
+#[test]
+fn a_size_limit_that_would_delete_live_rows_is_refused() {
+    for config in [TopicConfig::default().retention_bytes(2_000_000), TopicConfig::buffer_for("g", 1_000_000)]
+    {
+        let refusal = Table::<i64, u32>::open(&Store::in_memory().unwrap(), "t", Plain, config).unwrap_err();
+        assert!(refusal.to_string().contains("replaced rows"), "{refusal}");
+    }
+}
