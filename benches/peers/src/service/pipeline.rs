@@ -111,7 +111,7 @@ fn run(step: &Step<'_>) {
 fn run_long(step: &Step<'_>) {
     let bytes = step.size.bytes * LONG_FACTOR;
     // The hold keeps retention behind the reader.
-    let config = TopicConfig::default().retention_bytes(bytes / 10).hold_for(["g"]);
+    let config = TopicConfig::default().retention_bytes(bytes / 10).hold_for(["g"]).hold_max_bytes(bytes);
     let Outcome { rate, read_in_second } = logstead(step.dir, &Job::new(bytes, 100, 1), config);
     report("pipeline-long", rate);
     let (_, whole_seconds) = read_in_second.split_last().unwrap();
