@@ -26,6 +26,16 @@ pub(super) fn load(
     Some(all.unwrap_or(first_ranges))
 }
 
+pub(super) fn load_or_warn(group: &Group, name: &TopicPartition, metadata: &str) -> Option<DoneAhead> {
+    load(group, name, metadata, &|error: Error| {
+        group.store().failures().warn(format_args!(
+            "group {:?} cannot read its list of done records in {name}, so they may be handled again: {}",
+            group.id(),
+            error.without_data()
+        ));
+    })
+}
+
 /// Returns a checksum of the id of a topic.
 pub(super) fn topic_checksum(group: &Group, name: &TopicPartition) -> Option<u32> {
     Some(crc32c::crc32c(group.store().topic(&name.topic).ok()?.id()?.as_bytes()))

@@ -9,7 +9,7 @@ use super::early_writes::Pace;
 use super::schedule::own_key;
 use super::{done_earlier, done_topic};
 use crate::groups::{GroupMetadata, OffsetAndMetadata};
-use crate::{Consumer, Error, Group, Offset, RecordRef, Result, TopicPartition};
+use crate::{Consumer, Group, Offset, RecordRef, Result, TopicPartition};
 
 /// This many records are each written when they are done. A write costs more than a handler that does nothing, so later
 /// writes have a pause between them.
@@ -38,7 +38,9 @@ impl StoredPosition {
     /// Without a committed offset, the position is before the first record.
     pub(crate) fn load(group: &Group, consumer: &Consumer, name: TopicPartition) -> Result<StoredPosition> {
         let committed = consumer.committed([(&*name.topic, name.partition)])?.pop().flatten();
-        let ahead = committed.as_ref().and_then(|committed| load_list(group, &name, &committed.metadata));
+        let ahead = committed
+            .as_ref()
+            .and_then(|committed| done_earlier::load_or_warn(group, &name, &committed.metadata));
         Ok(StoredPosition {
             group: group.clone(),
             member: consumer.group_metadata()?,
@@ -120,14 +122,4 @@ impl StoredPosition {
         }
         (OffsetAndMetadata::from(read.start).metadata(metadata), stored_bytes)
     }
-}
-
-pub(super) fn load_list(group: &Group, name: &TopicPartition, metadata: &str) -> Option<DoneAhead> {
-    done_earlier::load(group, name, metadata, &|error: Error| {
-        group.store().failures().warn(format_args!(
-            "group {:?} cannot read its list of done records in {name}, so they may be handled again: {}",
-            group.id(),
-            error.without_data()
-        ));
-    })
 }
