@@ -8,7 +8,7 @@ const CORE_TYPES: &str = "Store Topic Partition Producer Transaction Writer Cons
                           View Subscription Timers";
 
 /// The calls of these types that are no steps, with the reason.
-const NO_STEPS: [(&str, &str); 9] = [
+const NO_STEPS: [(&str, &str); 10] = [
     (
         "The model uses the form of `StoreOptions`, with its disk.",
         "Store::in_memory Store::open Store::open_read_only Store::options Store::verify",
@@ -32,6 +32,7 @@ const NO_STEPS: [(&str, &str); 9] = [
         "Aggregates::command_over Aggregates::snapshots_with Aggregates::snapshot_version Events::snapshots Events::view_with Events::with_type Events::query_of",
     ),
     ("They have a model with threads, `rules_model`.", "Aggregates::deadlines Events::claimed_by"),
+    ("It is `open_topic` and then `update_topic`, which are steps.", "Store::declare_topic"),
     ("It only reads the clock.", "Events::now_ms"),
     ("The reference has no timers that repeat.", "Timers::repeat"),
 ];
