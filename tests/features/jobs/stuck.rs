@@ -76,7 +76,9 @@ fn each_kind_of_pool_makes_a_letter_of_the_skipped_record_and_does_the_others_on
 
         // A record that was sent back has its old place.
         assert_eq!(world.store.dead_letters("g.dead").unwrap().send_back().unwrap().sent, 1);
-        until(|| failing_offsets(&world) == [0]);
+        // Until the pool has joined the return topic, the letter is listed without attempts.
+        until(|| world.store.failing_records().unwrap().iter().any(|failing| failing.attempts.is_some()));
+        assert_eq!(failing_offsets(&world), [0]);
         group.skip("t", 0, 0).unwrap();
         pool.stop().unwrap();
         assert_eq!((group.lag().unwrap().total, world.numbers("g.dead")), (0, vec![0, 0]), "{kind}");
