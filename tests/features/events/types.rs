@@ -179,3 +179,15 @@ fn a_snapshot_of_any_key_never_goes_back_and_is_dropped_with_its_events() {
     assert_eq!((snapshots.load("key"), snapshots.load("early").unwrap().state), (None, b"empty".to_vec()));
     assert!(snapshots.save("key", 1, b"").unwrap());
 }
+
+#[test]
+fn the_refusal_of_an_event_with_a_nan_names_its_field() {
+    #[derive(Serialize, Deserialize)]
+    struct Measured {
+        celsius: f64,
+    }
+    impl EventType for Measured {}
+    let (_store, events) = open_manual(&SimDisk::new(1));
+    let refusal = events.append("roof", 0, [Event::encode(&Measured { celsius: f64::NAN })]).unwrap_err();
+    assert!(refusal.to_string().contains("`celsius`"), "{refusal}");
+}
