@@ -136,7 +136,10 @@ fn logstead(dir: &Path, job: &Job, config: TopicConfig) -> Outcome {
         let mut left = job.count as usize;
         while left > 0 {
             let records = consumer.poll(POSITION_INTERVAL).unwrap();
-            let count = records.iter().map(|record| black_box((record.key(), record.value()))).count();
+            for record in &records {
+                black_box((record.key(), record.value()));
+            }
+            let count = records.len();
             left -= count;
             let now = began.elapsed();
             read_in_second.resize(now.as_secs() as usize + 1, 0);
@@ -204,7 +207,7 @@ fn fjall(dir: &Path, job: &Job) -> f64 {
     };
     let read = |numbers: Range<u64>| {
         let rows = log.range(numbers.start.to_be_bytes()..numbers.end.to_be_bytes());
-        rows.map(|row| black_box(row.value().unwrap())).count()
+        rows.map(|row| row.value().unwrap()).filter(|value| !value.is_empty()).count()
     };
     let save = |next: u64| {
         let mut batch = durable_batch();
