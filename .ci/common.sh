@@ -15,8 +15,7 @@ kafka_tools=$PWD/tests/kafka/oracle
 oracle=$kafka_tools/oracle.sh
 host=$(rustc -vV | sed -n 's/^host: //p')
 work=$(mktemp -d "${TMPDIR:-/tmp}/logstead-ci.XXXXXX")
-groups=()
-trap 'for group in "${groups[@]}"; do kill -- "-$group" 2>/dev/null || true; done; rm -rf "$work"' EXIT
+trap 'for group in $(jobs -pr); do kill -- "-$group" 2>/dev/null || true; done; rm -rf "$work"' EXIT
 touch "$work/summary" "$work/failures"
 
 # use_seed NUMBER: sets the seed of all random tests: our own, those of proptest, and the schedules of shuttle.
@@ -82,10 +81,12 @@ causes() {
 
 # in_background FUNCTION: runs the function beside the following steps. `finish` waits for it.
 in_background() {
+  # In a long run the system reuses process ids, and the shell then forgets how a job ended. So a file tells it.
+  local unfinished=$work/unfinished.$1
+  touch "$unfinished"
   # A process group of its own lets the trap end it together with its children.
   set -m
-  "$1" </dev/null &
-  groups+=($!)
+  { "$1"; rm "$unfinished"; } </dev/null &
   set +m
 }
 
@@ -101,10 +102,8 @@ fail() {
 
 # finish: prints the summary and the causes of failures. Fails if any step failed.
 finish() {
-  local group
-  for group in "${groups[@]}"; do
-    wait "$group" || echo "-- the steps in the background ended early" >>"$work/failures"
-  done
+  wait
+  find "$work" -maxdepth 1 -name 'unfinished.*' -printf '-- steps in the background ended early: %f\n' >>"$work/failures"
   cat "$work/summary" "$work/failures"
   local count=(grep -c "$work/summary" -e)
   echo "steps: $("${count[@]}" ^passed) passed, $("${count[@]}" ^FAILED) failed, $("${count[@]}" ^skipped) skipped, in $SECONDS s"
