@@ -66,7 +66,6 @@ fn make_broker(dir: &Path, config: TopicConfig) -> Result {
     broker.create_topic("parcels", config)?;
     broker.close()?;
     std::fs::remove_file(dir.join("logstead-settings"))?;
-    std::fs::remove_file(dir.join("logstead-settings"))?;
     Ok(std::fs::remove_file(dir.join("logstead-topics"))?)
 }
 
