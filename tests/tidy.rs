@@ -6,7 +6,7 @@
 //! - Only `base/sys/` names an operating system.
 //! - There is no unfinished code, no commented-out code, no line that is too long, and each file begins with
 //!   a doc comment.
-//! - Features reach the logs of a topic only through `topic/internal.rs`.
+//! - Features reach the log only through `wall/`, and only by the names in `tidy/wall.txt`.
 //! - Only `log/` knows how a log changes and how it is replayed, and only `log/` and `store/` see the parts of space.
 //! - No imports form a circle, and the features of a log do not add methods to `Log`.
 //! - Only a few files tell an unreadable block from other errors.
@@ -22,6 +22,8 @@
 mod layers;
 #[path = "tidy/structure.rs"]
 mod structure;
+#[path = "tidy/wall.rs"]
+mod wall;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -160,11 +162,11 @@ fn module_of(path: &str) -> Vec<&str> {
 
 /// The rule for layers sees only imports. This one also sees the fields and methods that lead into a log.
 fn internal_interface(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
-    if !path.starts_with("src/features/") {
+    // The schedules are tests.
+    if !path.starts_with("src/features/") || path.ends_with("/schedules.rs") {
         return;
     }
-    let is_of_log =
-        |import: &layers::Import| import.is_from(&["log"]) || import.is_from(&["format", "segment"]);
+    let is_of_log = |import: &layers::Import| wall::CORE.iter().any(|folder| import.is_from(&[folder]));
     let imports = layers::imports(&module_of(path), shipped);
     let mut lines = Vec::from_iter(imports.into_iter().filter(is_of_log).map(|import| import.line));
     for (at, _) in shipped.match_indices('.') {
@@ -177,7 +179,7 @@ fn internal_interface(path: &str, shipped: &str, say: &mut impl FnMut(usize, Str
     }
     lines.dedup();
     for line in lines {
-        say(line, "a feature reaches into the core: add a method to topic/internal.rs".into());
+        say(line, "a feature reaches into the core: use the public API, or a name of wall/mod.rs".into());
     }
 }
 
@@ -536,6 +538,7 @@ fn features_use_only_the_internal_interface() {
     let reaching = [
         "use crate::{Result, log::Log};",
         "use crate::format::{record::Batch, segment::Segment};",
+        "use crate::store::Attachment;",
         "fn f() { partition.log()?.log_end() }",
         "fn f() { self.topic.inner.env.check_process() }",
         "fn f() { partition.topic()\n    .inner.config() }",

@@ -1,16 +1,16 @@
 //! The names of files that wait for their removal, because they were in use when they were removed or replaced.
 
 use std::ffi::OsString;
-use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
+
+use crate::base::random::random_number;
 
 const TRASH_PREFIX: &str = ".logstead-trash-";
 const REPLACED_SUFFIX: &str = ".logstead-replaced";
 
 /// Returns an unused name in `dir` for a removed file.
 pub(super) fn name_in(dir: &Path) -> PathBuf {
-    // Each `RandomState` has different random keys, which makes the name unique.
-    dir.join(format!("{TRASH_PREFIX}{:016x}", RandomState::new().hash_one(std::process::id())))
+    dir.join(format!("{TRASH_PREFIX}{:016x}", random_number()))
 }
 
 pub(super) fn is_trash(name: &str) -> bool {

@@ -1,7 +1,7 @@
 //! What a store does when its keyring deletes the keys of subjects.
 
 use crate::features::handlers::LettersInFlight;
-use crate::store::Forgets;
+use crate::wall::Forgets;
 use crate::{Error, ErrorKind, Result, Store};
 
 impl Forgets for Store {

@@ -55,7 +55,7 @@ pub(super) fn is_automatic(topic: &str, config: &TopicConfig) -> bool {
         TopicConfig::SEGMENT_BYTES => true,
         OFFSETS_SEGMENT_BYTES => TopicRole::Offsets.fits(topic),
         TRANSACTIONS_SEGMENT_BYTES => TopicRole::Transactions.fits(topic),
-        VIEW_SEGMENT_BYTES => config.cleanup.compact && TopicRole::View.fits(topic),
+        VIEW_SEGMENT_BYTES => config.cleanup.compact && config.has_role(topic, TopicRole::View),
         _ => false,
     }
 }

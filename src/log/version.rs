@@ -51,7 +51,6 @@ impl LogPosition {
     }
 
     /// Returns another offset in the same log.
-    #[cfg(feature = "events")]
     pub(crate) fn at(self, offset: Offset) -> LogPosition {
         LogPosition { offset, ..self }
     }

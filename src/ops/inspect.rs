@@ -54,6 +54,21 @@ pub fn topic_changes(properties: &[(&str, &str)]) -> crate::Result<TopicConfig> 
     TopicConfig::from_changes(properties.iter().copied())
 }
 
+/// Returns true if the program is known to have made a topic with these settings for its own records.
+pub fn is_of_program(config: &TopicConfig) -> bool {
+    config.is_of_program()
+}
+
+/// Returns true if a topic with these settings is an event store.
+pub fn is_event_store(config: &TopicConfig) -> bool {
+    config.is_event_store()
+}
+
+/// Returns the settings for a new topic that has this role.
+pub fn with_role(config: TopicConfig, role: TopicRole) -> TopicConfig {
+    config.with_role(role)
+}
+
 /// Returns the names of all settings of a topic, also of those that `TopicConfig::properties` leaves out.
 pub fn topic_setting_names() -> Vec<&'static str> {
     TopicConfig::default().every_property().into_iter().map(|(name, _)| name).collect()

@@ -8,7 +8,6 @@ use crate::client::group::returns::has_group;
 
 impl Store {
     /// Returns the time between two commits of a group, which is shorter while one of its queues is nearly full.
-    #[cfg(feature = "stream")]
     pub(crate) fn commit_interval(&self, group: &str, interval: std::time::Duration) -> std::time::Duration {
         self.shared().groups.commit_interval(group, crate::base::config::to_ms(interval))
     }

@@ -71,7 +71,6 @@ pub(crate) enum InboxRole {
     /// The process opens the store for one call.
     Visitor,
     /// The process holds the store until a program with an inbox, a command or a call asks for it.
-    #[cfg_attr(not(feature = "cli"), allow(dead_code))]
     StandIn,
 }
 

@@ -9,7 +9,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{RecoveryReport, log_recovery_events};
+use super::RecoveryReport;
+use super::recovery_report::log_recovery_events;
 use crate::base::error::Result;
 use crate::base::failures::Work;
 use crate::disk::{read_small, remove_if_exists, replace};

@@ -51,9 +51,9 @@ impl Store {
         }
         self.reencrypt_where(|name| {
             // The internal topics of a stream application do not record its inputs, so all of them are included.
-            name == topic
-                || TopicRole::OF_EVENT_STORES.iter().any(|role| role.fits_for(name, topic))
-                || TopicRole::OF_APPLICATIONS.iter().any(|role| role.fits(name))
+            let is_derived = TopicRole::OF_EVENT_STORES.iter().any(|role| role.fits_for(name, topic))
+                || TopicRole::OF_APPLICATIONS.iter().any(|role| role.fits(name));
+            name == topic || is_derived && !self.topic(name).is_ok_and(|topic| topic.config().is_of_program())
         })
     }
 

@@ -9,7 +9,7 @@ use crate::format::key_runs::range_of;
 use crate::log::env::hooks::{Scan, TopicSize};
 use crate::log::{Credit, Log, LogEnv};
 use crate::store::dirs::holds_log;
-use crate::store::maintenance::retention::partition_bytes;
+use crate::store::maintenance::stored_bytes::partition_bytes;
 use crate::topic::{TopicInner, Topics};
 
 /// File systems allocate blocks of this size.

@@ -130,6 +130,11 @@ pub(crate) fn manual(clock: &ManualClock) -> StoreOptions {
     options().maintenance(logstead::admin::Maintenance::Manual).clock(clock.clone())
 }
 
+/// Like [`manual`], on this disk and with a clock that stands still.
+pub(crate) fn manual_on(disk: &SimDisk) -> StoreOptions {
+    manual(&ManualClock::new(1_700_000_000_000)).disk(disk)
+}
+
 /// Like [`manual`], with a keyring.
 pub(crate) fn with_key(clock: &ManualClock) -> StoreOptions {
     manual(clock).keyring(logstead::encryption::Key::from_bytes([7; 32]))

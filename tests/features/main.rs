@@ -19,6 +19,7 @@ mod events;
 mod guides;
 mod jobs;
 mod recovery;
+mod roles;
 mod stream;
 mod table;
 mod typed;

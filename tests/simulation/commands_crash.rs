@@ -4,7 +4,6 @@
 
 use std::ops::Range;
 
-use logstead::clock::ManualClock;
 use logstead::codec::Json;
 use logstead::events::{
     Aggregates, Append, Command, Event, EventType, Events, OtherStreams, Query, TypedAggregate,
@@ -13,7 +12,7 @@ use logstead::testing::SimDisk;
 use logstead::{Error, Offset, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
-use crate::common::{Random, cases, crash_disk, in_parallel, manual, sample, seed, telling};
+use crate::common::{Random, cases, crash_disk, in_parallel, manual_on, sample, seed, telling};
 use crate::tasks::Task;
 
 #[derive(Serialize, Deserialize)]
@@ -37,7 +36,7 @@ impl TypedAggregate for Steps {
 }
 
 fn open(disk: &SimDisk) -> (Store, Events, Aggregates<Steps>) {
-    let store = manual(&ManualClock::new(1_700_000_000_000)).disk(disk).open("/data").unwrap();
+    let store = manual_on(disk).open("/data").unwrap();
     let events = Events::open_with(&store, "events", TopicConfig::default().segment_bytes(1_500)).unwrap();
     let steps = events.aggregates();
     (store, events, steps)

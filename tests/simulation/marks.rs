@@ -7,19 +7,14 @@ use logstead::archive::Repair;
 use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, CleanupPolicy, Durability, ErrorKind, ProducerConfig, Record, Result, Store, StoreOptions,
-    TopicConfig,
+    Acks, CleanupPolicy, Durability, ErrorKind, ProducerConfig, Record, Result, Store, TopicConfig,
 };
 
-use crate::common::{manual, seed, telling};
+use crate::common::{manual, manual_on, seed, telling};
 
 const DIR: &str = "/data";
 const RECOVERY_POINTS: &str = "/data/recovery-point-offset-checkpoint";
 const SEGMENT: &str = "/data/t-0/00000000000000000000.log";
-
-fn options(disk: &SimDisk) -> StoreOptions {
-    manual(&ManualClock::new(1_700_000_000_000)).disk(disk)
-}
 
 fn append(store: &Store, topic: &str, count: usize) -> Result<()> {
     let partition = store.topic(topic)?.partition(0)?;
@@ -42,21 +37,21 @@ fn page_cache() -> TopicConfig {
 fn a_wrong_recovery_point_of_a_closed_store_misleads_nobody_and_is_named_and_repaired() -> Result<()> {
     for config in [page_cache(), TopicConfig::keep_all()] {
         let disk = SimDisk::new(1);
-        let store = options(&disk).open(DIR)?;
+        let store = manual_on(&disk).open(DIR)?;
         store.create_topic("t", config)?;
         append(&store, "t", 10)?;
         store.close()?;
         disk.write_file(RECOVERY_POINTS, "0\n1\nt 0 90\n")?;
-        let report = options(&disk).verify(DIR)?;
+        let report = manual_on(&disk).verify(DIR)?;
         let blamed = Vec::from_iter(report.damaged.iter().map(|finding| finding.file.to_str().unwrap()));
         assert_eq!(blamed, [RECOVERY_POINTS], "{report}");
-        for store in [options(&disk).open_read_only(DIR)?, options(&disk.kill()).open(DIR)?] {
+        for store in [manual_on(&disk).open_read_only(DIR)?, manual_on(&disk.kill()).open(DIR)?] {
             assert_eq!(store.stats().total().records, 10);
             assert_eq!(count(&store, "t")?, 10);
         }
-        let repaired = Repair::default().options(options(&disk)).execute(DIR)?;
+        let repaired = Repair::default().options(manual_on(&disk)).execute(DIR)?;
         assert!(repaired.lost.is_empty() && repaired.remaining.is_empty(), "{repaired:?}");
-        assert!(options(&disk).verify(DIR)?.is_sound());
+        assert!(manual_on(&disk).verify(DIR)?.is_sound());
     }
     Ok(())
 }
@@ -65,17 +60,17 @@ fn a_wrong_recovery_point_of_a_closed_store_misleads_nobody_and_is_named_and_rep
 #[test]
 fn a_recovery_point_that_is_too_high_after_a_crash_is_a_gap_and_costs_no_record() -> Result<()> {
     let disk = SimDisk::new(1);
-    let store = options(&disk).open(DIR)?;
+    let store = manual_on(&disk).open(DIR)?;
     store.create_topic("t", TopicConfig::keep_all())?;
     append(&store, "t", 10)?;
     let disk = disk.kill();
     disk.write_file(RECOVERY_POINTS, "0\n1\nt 0 90\n")?;
-    let store = options(&disk).open(DIR)?;
+    let store = manual_on(&disk).open(DIR)?;
     append(&store, "t", 1)?;
     store.close()?;
-    let lost = Repair::default().options(options(&disk)).accept_loss(true).execute(DIR)?.lost;
+    let lost = Repair::default().options(manual_on(&disk)).accept_loss(true).execute(DIR)?.lost;
     assert_eq!(Vec::from_iter(lost.iter().map(|loss| (loss.offsets.start, loss.offsets.end))), [(10, 90)]);
-    assert_eq!(count(&options(&disk).open(DIR)?, "t")?, 11);
+    assert_eq!(count(&manual_on(&disk).open(DIR)?, "t")?, 11);
     Ok(())
 }
 
@@ -92,7 +87,7 @@ fn copy_of(disk: &SimDisk) -> Result<SimDisk> {
 fn a_copy_with_new_file_times_recovers_like_the_original() -> Result<()> {
     const PAGE: usize = 4_096;
     let disk = SimDisk::new(1);
-    let store = options(&disk).open(DIR)?;
+    let store = manual_on(&disk).open(DIR)?;
     store.create_topic("t", page_cache().segment_bytes(4 * PAGE as u64))?;
     append(&store, "t", 60)?;
     let whole = disk.read_file(SEGMENT)?;
@@ -111,10 +106,10 @@ fn a_copy_with_new_file_times_recovers_like_the_original() -> Result<()> {
         let copy = copy_of(&original)?;
         let mut counts = Vec::new();
         for disk in [original, copy] {
-            let report = options(&disk).verify(DIR)?;
+            let report = manual_on(&disk).verify(DIR)?;
             assert!(report.is_sound(), "case {number}: {report}");
-            counts.push(count(&options(&disk).open_read_only(DIR)?, "t")?);
-            counts.push(count(&options(&disk).open(DIR)?, "t")?);
+            counts.push(count(&manual_on(&disk).open_read_only(DIR)?, "t")?);
+            counts.push(count(&manual_on(&disk).open(DIR)?, "t")?);
         }
         let whole_batches =
             whole.iter().zip(bytes).take_while(|(sent, left)| sent == left).count() / batch_bytes;
@@ -140,7 +135,7 @@ fn a_store_goes_on_when_the_directory_through_which_it_was_opened_is_removed() -
 #[test]
 fn a_reader_notices_that_a_compacted_topic_was_deleted() -> Result<()> {
     let disk = SimDisk::new(1);
-    let store = options(&disk).open(DIR)?;
+    let store = manual_on(&disk).open(DIR)?;
     store.create_topic("t", TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT))?;
     append(&store, "t", 3)?;
     store.compact_now("t")?;
@@ -157,7 +152,7 @@ fn a_reader_notices_that_a_compacted_topic_was_deleted() -> Result<()> {
 
 fn read_topics(disk: &SimDisk) -> Result<()> {
     // A journal that is made in each run would write files, whatever is read.
-    let store = options(disk).journal(false).open(DIR)?;
+    let store = manual_on(disk).journal(false).open(DIR)?;
     let report = store.recovery_report();
     assert!(report.unreadable_files.is_empty() && report.partitions.is_empty(), "{report}");
     assert_eq!(count(&store, "trimmed")?, 2);
@@ -167,7 +162,7 @@ fn read_topics(disk: &SimDisk) -> Result<()> {
 
 fn closed_store() -> Result<SimDisk> {
     let closed = SimDisk::new(1);
-    let store = options(&closed).journal(false).open(DIR)?;
+    let store = manual_on(&closed).journal(false).open(DIR)?;
     store.create_topic("idle", page_cache())?;
     store.create_topic("trimmed", page_cache().segment_bytes(1_200))?;
     store.create_topic("compacted", page_cache().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true))?;
@@ -197,7 +192,7 @@ fn a_lack_of_descriptors_is_no_damage_and_changes_no_file() -> Result<()> {
             disk.clear_faults();
             let counts = disk.counts();
             assert_eq!([counts.writes, counts.renames, counts.removes], [0; 3], "open {nth}");
-            let stats = options(&disk).open(DIR)?.stats();
+            let stats = manual_on(&disk).open(DIR)?.stats();
             assert_eq!(stats.topic("idle").unwrap().partitions[0].log_end, 6, "open {nth}");
         }
     }
@@ -209,7 +204,7 @@ fn a_search_without_descriptors_leaves_the_index_as_it_is() -> Result<()> {
     let disk = closed_store()?;
     let index = disk.files().into_iter().find(|file| file.to_string_lossy().contains("keys-")).unwrap();
     let before = disk.read_file(&index)?;
-    let store = options(&disk).open(DIR)?;
+    let store = manual_on(&disk).open(DIR)?;
     assert_eq!(count(&store, "compacted")?, 1);
     for op in [FaultOp::Open, FaultOp::Create] {
         disk.fail_nth(op, 1, FaultKind::TooManyFiles, true);

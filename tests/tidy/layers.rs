@@ -11,10 +11,12 @@ const FOLDERS: &[(&str, &[&[&str]])] = &[
     ("topic", &[]),
     ("client", &[&["group", "txn"], &["producer", "consumer"]]),
     ("store", &[]),
+    ("wall", &[]),
     (
         "features",
         &[
             &["codec"],
+            &["hashes"],
             &["handlers", "state"],
             &["typed"],
             &["pool", "timers", "encryption"],

@@ -10,7 +10,7 @@ use super::{Blank, blank, module_of, name_in, positions, rust_files, without_tes
 type ItemPath = Vec<String>;
 
 /// The code of each module, without comments, strings and tests.
-fn modules() -> BTreeMap<ItemPath, String> {
+pub(super) fn modules() -> BTreeMap<ItemPath, String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let read = |file: &Path| {
         let name = name_in(root, file);
@@ -44,7 +44,7 @@ fn expand(prefix: &str, tree: &str) -> Vec<(String, ItemPath)> {
 }
 
 /// Returns the imports of a module, and the other paths in its code. These have no name.
-fn paths_in(code: &str) -> Vec<(String, ItemPath)> {
+pub(super) fn paths_in(code: &str) -> Vec<(String, ItemPath)> {
     let (mut paths, mut rest, mut end) = (Vec::new(), String::new(), 0);
     for at in positions(code, "use").into_iter().filter(|at| code[*at..].starts_with("use ")) {
         rest.push_str(&code[end..at]);

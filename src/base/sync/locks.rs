@@ -47,7 +47,6 @@ impl<T> Mutex<T> {
 
     /// Like [`lock`](Self::lock), for a lock that many threads hold for microseconds each. The thread yields up to 100
     /// times before it sleeps, because waking it would take longer than the work under the lock.
-    #[cfg(feature = "events")]
     #[cfg_attr(debug_assertions, track_caller)]
     pub(crate) fn lock_yielding(&self) -> MutexGuard<'_, T> {
         const YIELDS: usize = if cfg!(logstead_shuttle) { 0 } else { 100 };

@@ -11,7 +11,6 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
     /// The state of the streams of an event store, during an append: `events::heads`.
-    #[cfg(feature = "events")]
     EventHeads,
     /// The metrics that were exported last: `store::metrics_export`.
     #[cfg(feature = "metrics")]

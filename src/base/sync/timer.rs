@@ -76,7 +76,6 @@ impl TaskWaker {
 
     /// Has a maintenance thread run the short `work` after `delay`. A close of the store does not wait for it. Returns
     /// `false` if there is no task, or if it has ended.
-    #[cfg(feature = "events")]
     pub(crate) fn run_after(&self, delay: Duration, work: Arc<dyn Task>) -> bool {
         let Some(task) = self.task.get().and_then(Weak::upgrade) else { return false };
         task.queue.submit_after(delay, work);

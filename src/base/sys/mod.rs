@@ -92,7 +92,6 @@ pub(crate) fn threads_max() -> u64 {
 
 /// What the system knows about a file or directory.
 #[derive(Clone, Copy, Debug)]
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, dead_code))]
 pub struct FileInfo {
     /// The device and the inode. Hard links of the same file have the same numbers.
     pub id: (u64, u64),

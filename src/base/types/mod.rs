@@ -12,7 +12,6 @@ use crate::base::limits::TOPIC_NAME_CHARS_MAX;
 use crate::base::sync::Arc;
 
 pub use super::topic_partition::TopicPartition;
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub, reason = "it is public for the command"))]
 pub use role::TopicRole;
 
 /// The position of a record in its partition. As in Kafka, offsets start at 0.

@@ -1,15 +1,17 @@
-//! Makes the name of a topic for a purpose, and derives the purpose of a topic from its name.
+//! The purposes of topics, and the names that belong to them.
 //!
 //! A name can fit several roles, as `bank.view.audit-changelog` does, and a program can give such a name to a topic of
-//! its own. So a caller asks for the roles that it is interested in.
+//! its own. So the catalog records the role: see `base/config/topic/role.rs`. Only a fixed name is enough by itself.
 
-/// The purpose of a topic that the library or the command makes for itself.
+/// The purpose of a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[cfg_attr(
-    not(feature = "cli"),
-    allow(dead_code, unreachable_pub, reason = "only the command knows all roles")
-)]
 pub enum TopicRole {
+    /// It is a copy of a topic without a recorded role.
+    Unknown,
+    /// The records of the program.
+    Program,
+    /// The events of an event store.
+    EventStore,
     /// The committed offsets of groups.
     Offsets,
     /// The states of transactions.
@@ -53,11 +55,30 @@ enum Form {
     OwnerAnyText,
 }
 
-#[cfg_attr(
-    not(feature = "cli"),
-    allow(dead_code, unreachable_pub, reason = "only the command asks everything")
-)]
 impl TopicRole {
+    /// The catalog stores these words, so they must not change.
+    const WORDS: [(Self, &'static str); 19] = [
+        (Self::Unknown, "unknown"),
+        (Self::Program, "program"),
+        (Self::EventStore, "events"),
+        (Self::Offsets, "offsets"),
+        (Self::Transactions, "transactions"),
+        (Self::DoneRecords, "done"),
+        (Self::PassphraseKey, "passphrase"),
+        (Self::SubjectKeys, "subjects"),
+        (Self::Changelog, "changelog"),
+        (Self::Repartition, "repartition"),
+        (Self::ForeignKeyJoin, "join"),
+        (Self::StreamProgress, "progress"),
+        (Self::View, "view"),
+        (Self::Snapshots, "snapshots"),
+        (Self::Deadlines, "deadlines"),
+        (Self::Timers, "timers"),
+        (Self::SentBack, "sent-back"),
+        (Self::Returns, "returns"),
+        (Self::Position, "position"),
+    ];
+
     /// The roles of the topics that a stream application writes.
     pub const OF_APPLICATIONS: [Self; 3] = [Self::Changelog, Self::Repartition, Self::StreamProgress];
 
@@ -69,6 +90,7 @@ impl TopicRole {
     /// owns the topic, and `Any` any further text.
     const fn pattern(self) -> (Form, &'static str) {
         match self {
+            Self::Unknown | Self::Program | Self::EventStore => (Form::OwnerText, ""),
             Self::Offsets => (Form::Text, "__consumer_offsets"),
             Self::Transactions => (Form::Text, "__transaction_state"),
             Self::DoneRecords => (Form::Text, "__logstead_done"),
@@ -86,6 +108,14 @@ impl TopicRole {
             Self::Returns => (Form::OwnerTextAny, "__returns."),
             Self::Position => (Form::OwnerTextAny, ".position."),
         }
+    }
+
+    pub(crate) fn word(self) -> &'static str {
+        Self::WORDS.iter().find(|(role, _)| *role == self).map_or("", |(_, word)| word)
+    }
+
+    pub(crate) fn of_word(word: &str) -> Option<Self> {
+        Self::WORDS.iter().find(|(_, known)| *known == word).map(|(role, _)| *role)
     }
 
     /// Returns the text that all names of this role have.

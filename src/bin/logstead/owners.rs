@@ -1,9 +1,8 @@
-//! Infers from the names and settings of topics which of them belong to an application, an event store or another
-//! topic.
+//! Finds the application, the event store or the other topic to which a topic belongs.
 
 use std::collections::BTreeSet;
 
-use logstead::inspect::TopicRole;
+use logstead::inspect::{TopicRole, is_of_program};
 use logstead::{IsolationLevel, Store, Topic};
 use serde_json::Value;
 
@@ -27,6 +26,7 @@ pub(crate) enum Owner {
 
 pub(crate) struct Owners {
     topics: BTreeSet<String>,
+    of_program: BTreeSet<String>,
     event_stores: Vec<String>,
     applications: Vec<String>,
 }
@@ -37,10 +37,13 @@ impl Owners {
     pub(crate) fn of(topics: &[Topic]) -> Owners {
         let name = |topic: &Topic| topic.name().to_owned();
         let event_stores = topics.iter().filter(|topic| Settings::of(&topic.config()).is_event_store());
+        let (of_program, others): (Vec<_>, Vec<_>) =
+            topics.iter().partition(|topic| is_of_program(&topic.config()));
         // Each application has a progress topic, whose name is that of the application (the stem) with a suffix.
-        let applications = topics.iter().filter_map(|topic| TopicRole::StreamProgress.stem(topic.name()));
+        let applications = others.iter().filter_map(|topic| TopicRole::StreamProgress.stem(topic.name()));
         Owners {
             topics: topics.iter().map(name).collect(),
+            of_program: of_program.into_iter().map(name).collect(),
             event_stores: event_stores.map(name).collect(),
             applications: applications.map(str::to_owned).collect(),
         }
@@ -51,6 +54,9 @@ impl Owners {
     pub(crate) fn owner(&self, topic: &str) -> Owner {
         if OF_THE_STORE.iter().any(|role| role.fits(topic)) || TopicRole::Returns.fits_for(topic, "") {
             return Owner::Store;
+        }
+        if self.of_program.contains(topic) {
+            return Owner::User;
         }
         if self.event_stores.iter().any(|name| name == topic) {
             return Owner::EventStore(topic.to_owned());

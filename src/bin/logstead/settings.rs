@@ -1,6 +1,6 @@
 //! Interprets the settings of a topic for the commands: what kind of topic it is, and which records it accepts.
 
-use logstead::inspect::decode_headers;
+use logstead::inspect::{self, decode_headers};
 use logstead::{Compression, ProducerConfig, TopicConfig};
 
 use crate::rows::{ROW_BYTES_MAX, Refused, Row, refused};
@@ -8,19 +8,17 @@ use crate::when::now_ms;
 
 pub(crate) const ENCRYPTED: &str = "logstead.encrypted";
 pub(crate) const APPEND_ONLY: &str = "logstead.append.only";
-pub(crate) const INDEX_KEYS: &str = "logstead.index.keys";
-pub(crate) const INDEX_HEADERS: &str = "logstead.index.headers";
 
 /// The settings of a topic, by their names.
-pub(crate) struct Settings(Vec<(&'static str, String)>);
+pub(crate) struct Settings(TopicConfig, Vec<(&'static str, String)>);
 
 impl Settings {
     pub(crate) fn of(config: &TopicConfig) -> Settings {
-        Settings(config.properties())
+        Settings(config.clone(), config.properties())
     }
 
     pub(crate) fn text(&self, name: &str) -> &str {
-        self.0.iter().find(|(known, _)| *known == name).map_or("", |(_, value)| value)
+        self.1.iter().find(|(known, _)| *known == name).map_or("", |(_, value)| value)
     }
 
     pub(crate) fn is_on(&self, name: &str) -> bool {
@@ -33,8 +31,7 @@ impl Settings {
     }
 
     pub(crate) fn is_event_store(&self) -> bool {
-        let has_tags = self.text(INDEX_HEADERS).split(',').any(|name| name == "tag");
-        self.is_on(APPEND_ONLY) && self.is_on(INDEX_KEYS) && has_tags
+        inspect::is_event_store(&self.0)
     }
 }
 

@@ -61,8 +61,10 @@ mod json_key;
 mod lost;
 mod passphrase;
 mod subjects;
+mod wrapped;
 
-pub use crate::format::cipher::{Key, KeyId, KeyLookup, Keyring, KeyringError};
+pub use crate::wall::{Key, KeyId};
+pub use crate::wall::{KeyLookup, Keyring, KeyringError};
 pub use lost::LostKeys;
 pub use passphrase::PassphraseKey;
 pub use subjects::SubjectKeys;

@@ -4,12 +4,13 @@
 //! and one damaged file does not make all records unreadable. If the two copies differ, the one with more changes of
 //! the passphrase counts.
 
+use super::wrapped::{Cost, Wrapped};
 use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 use crate::base::debug::debug_fields;
 use crate::base::error::each;
 use crate::base::failures::Work;
 use crate::base::sync::{Arc, OnceLock};
-use crate::format::cipher::{Cost, Wrapped};
+use crate::base::types::TopicRole;
 use crate::{Acks, Error, ErrorKind, Offset, Record, Result, Store, Topic, TopicConfig};
 
 const TOPIC: &str = TopicConfig::PASSPHRASE_TOPIC;
@@ -79,8 +80,8 @@ impl PassphraseKey {
         // If the topic has been given more than `COPIES` partitions, it is opened with that number. Only the first
         // `COPIES` partitions are used.
         let partitions = store.topic(TOPIC).map_or(0, |topic| topic.partitions()).max(COPIES.unsigned_abs());
-        let topic =
-            store.open_topic(TOPIC, TopicConfig::keep_all().partitions(partitions).encrypted_if(false))?;
+        let config = TopicConfig::keep_all().partitions(partitions).encrypted_if(false);
+        let topic = store.open_topic(TOPIC, config.with_role(TopicRole::PassphraseKey))?;
         let (key, wrapped) = self.open_or_create_key(&topic, passphrase)?;
         // Each of these partitions holds a copy of the encrypted key. Write it where it is missing, and erase the older
         // records. That also completes a change of the passphrase that a crash has interrupted. If this fails, the next

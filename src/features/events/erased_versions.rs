@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use super::heads::Head;
 use super::{Events, Query};
-use crate::topic::internal::Purpose;
+use crate::wall::Purpose;
 use crate::{Acks, Offset, Record, RecordRef, Result, header};
 
 impl Events {

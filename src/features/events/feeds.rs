@@ -18,8 +18,7 @@ use super::query::QueryItem;
 use super::{Append, Query};
 use crate::base::sync::callback::{self, Listener};
 use crate::base::sync::{Arc, Mutex, Notify, Process};
-use crate::store::Attachment;
-use crate::topic::internal::{LogPosition, OpenedPartition, PartitionWatch};
+use crate::wall::{Attachment, LogPosition, OpenedPartition, PartitionWatch};
 use crate::{Consumer, Offset};
 
 /// What a feed waits for.

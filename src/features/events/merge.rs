@@ -6,11 +6,11 @@ use std::collections::binary_heap::PeekMut;
 use std::ops::Range;
 
 use super::RecordedEvent;
-use super::erase::ErasureWatch;
+use super::erasures::ErasureWatch;
 use super::full_scan::FullScan;
 use super::late_tags::LatePositions;
 use crate::reading::KeyRecords;
-use crate::topic::internal::SearchTerm;
+use crate::wall::SearchTerm;
 use crate::{Offset, Partition, Result};
 
 /// A scan is considered once the searches have returned this many events. Callers that want only a few stay with the
@@ -160,7 +160,7 @@ impl Merge {
         let log = choice.partition.opened()?;
         let mut matches: usize = 0;
         for term in &choice.terms {
-            matches += log.key_index().count(term, self.remaining.clone(), COUNT_LIMIT)?;
+            matches += log.count_matches(term, self.remaining.clone(), COUNT_LIMIT)?;
         }
         let position_count = (self.remaining.end - self.remaining.start) as usize;
         Ok(matches > position_count / SCANNED_PER_SEARCHED)

@@ -11,7 +11,7 @@ use super::merge::{Inputs, RecordSource, ScanChoice};
 use super::query::QueryItem;
 use super::selector::Selector;
 use super::{Events, Query};
-use crate::topic::internal::{SearchTerm, Visible};
+use crate::wall::SearchTerm;
 use crate::{Offset, Result};
 
 /// To compare searches, their index entries are counted up to each of these limits in turn, until one search stays
@@ -38,8 +38,7 @@ impl Events {
             }
         }
         let log = partition.opened()?;
-        let searches =
-            terms.iter().map(|term| log.key_index().find(term.clone(), positions.clone(), Visible::All));
+        let searches = terms.iter().map(|term| log.search(term.clone(), positions.clone()));
         let searches = searches.map(|search| search.map(RecordSource::Indexed));
         let mut searches = searches.collect::<Result<Vec<_>>>()?;
         let late = terms.iter().flat_map(|term| late_positions(selector, term, &positions));
@@ -108,7 +107,7 @@ impl Events {
             for (index, terms) in searches.iter().enumerate() {
                 let counts = terms
                     .iter()
-                    .map(|term| partition.opened()?.key_index().count(term, positions.clone(), limit));
+                    .map(|term| partition.opened()?.count_matches(term, positions.clone(), limit));
                 let late = terms.iter().flat_map(|term| late_positions(selector, term, positions)).flatten();
                 let count = counts.sum::<Result<usize>>()? + late.take(limit).count();
                 if count < best_count {

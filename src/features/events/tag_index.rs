@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use parking_lot::{Mutex, RwLock};
 
 use crate::Offset;
-use crate::topic::internal::LogPosition;
+use crate::wall::LogPosition;
 
 thread_local! {
     /// The type for which the default of `EventType::tags` has run last. An empty result does not show that a type has

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use parking_lot::{Condvar, Mutex};
 
 use crate::base::sync::{Arc, AtomicU64, Ordering};
-use crate::store::Attachment;
+use crate::wall::Attachment;
 use crate::{Offset, RecordRef, Result, Store};
 
 /// The topic, the partition and the offset of a record.

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::config::PoolConfig;
 use super::task::Item;
-use crate::client::consumer::{PollLimit, TurnLimit};
+use crate::wall::{PollLimit, TurnLimit};
 
 /// A number of records and their memory.
 #[derive(Clone, Copy, Debug, Default)]

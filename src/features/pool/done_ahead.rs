@@ -20,7 +20,7 @@ use std::ops::Range;
 
 use crate::Offset;
 use crate::base::limits::OFFSET_METADATA_BYTES_MAX;
-use crate::client::group::DONE_AHEAD;
+use crate::wall::DONE_AHEAD;
 
 /// The done list of one partition.
 #[derive(Debug, Default)]

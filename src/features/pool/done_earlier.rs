@@ -4,7 +4,7 @@
 
 use super::done_ahead::{DoneAhead, LastDone, StoredDoneList};
 use super::done_topic;
-use crate::client::group::returns::is_returns;
+use crate::wall::is_returns;
 use crate::{Error, Group, Result, TopicPartition};
 
 /// Reads the done list in `metadata`, or in the separate topic to which `metadata` refers. `report` gets the errors.

@@ -7,7 +7,7 @@
 use super::done_ahead::StoredDoneList;
 use crate::base::failures::Work;
 use crate::base::types::TopicRole;
-use crate::topic::internal::Purpose;
+use crate::wall::Purpose;
 use crate::{Acks, CleanupPolicy, ErrorKind, Group, Record, Result, TopicConfig, TopicPartition};
 
 const TOPIC: &str = TopicRole::DoneRecords.text();
@@ -32,7 +32,8 @@ pub(super) fn store(group: &Group, name: &TopicPartition, list: &str) -> Result<
 }
 
 fn append(group: &Group, name: &TopicPartition, list: &str) -> Result<StoredDoneList> {
-    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
+    let config =
+        TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).with_role(TopicRole::DoneRecords);
     // The list belongs to a commit, so it is stored even in a full store and on a full disk.
     let topic = group.store().open_topic_for_commits(TOPIC, &config)?;
     let key = key(group, name);

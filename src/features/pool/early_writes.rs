@@ -10,7 +10,7 @@ use super::done_topic;
 use super::handler::commit_without_sync;
 use crate::features::handlers::Stoppable;
 use crate::groups::OffsetAndMetadata;
-use crate::store::Attachment;
+use crate::wall::Attachment;
 use crate::{ErrorKind, TopicPartition};
 
 /// The shortest pause between two writes of a pool.

@@ -10,8 +10,8 @@ use super::outcome::NextAction;
 use super::task::Task;
 use super::worker;
 use crate::base::sync::callback;
-use crate::client::group::returns::{has_source, is_returns};
 use crate::features::handlers::{DeadLetters, HandlerError, Stoppable};
+use crate::wall::{has_source, is_returns};
 use crate::{ErrorKind, Group, Offset, Result, Store, TopicPartition};
 
 const IN_BATCH: &str = "a batch with this record fails, and a skip splits it to find the bad one";

@@ -6,7 +6,7 @@
 
 use std::cmp::Ordering;
 
-use crate::format::record::varint::push_unsigned;
+use crate::wall::push_unsigned;
 
 /// A block is split when it has more bytes than this.
 const BYTES_MAX: usize = 1_024;

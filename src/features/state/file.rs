@@ -8,8 +8,7 @@ use parking_lot::{Condvar, Mutex};
 use redb::{BackendError, StorageBackend};
 
 use crate::base::sync::Arc;
-use crate::disk::{File, Open, remove_if_exists};
-use crate::topic::internal::PartitionDirectory;
+use crate::wall::{File, Open, PartitionDirectory, remove_if_exists};
 use crate::{Error, ErrorKind, Partition, Result};
 
 /// The name of the file in the directory of a partition. A broker ignores it.

@@ -6,7 +6,7 @@
 //! match. It is written only when the last record is durable, so that no power loss gives its offset to another one.
 
 use crate::base::sync::callback;
-use crate::topic::internal::record_sum;
+use crate::wall::record_sum;
 use crate::{IsolationLevel, Offset, Partition, Result};
 
 /// The version of the format in which rows are stored.

@@ -3,7 +3,8 @@
 
 use std::ops::Deref;
 
-use crate::format::cipher::hashed::{HashSecret, HashedKey, ROW, is_hashed};
+use crate::features::hashes::HashSecret;
+use crate::wall::{HashedKey, ROW, is_hashed};
 use crate::{Header, RecordRef, header};
 
 /// The key of a row, and that of its records.

@@ -21,7 +21,7 @@ use crate::base::sync::{Arc, Mutex, Ordering};
 use crate::base::time::{ClockWatch, WALL_CLOCK_SLEEP};
 use crate::base::types::TopicRole;
 use crate::features::handlers::{StopSignal, Stoppable, ThreadGroup};
-use crate::store::{Attachment, FiresTimers};
+use crate::wall::{Attachment, FiresTimers};
 use crate::{Error, ErrorKind, Result, Store, Topic};
 
 /// A program has this long after the open to create the consumers of overdue timers.

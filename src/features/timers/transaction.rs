@@ -9,7 +9,7 @@ use super::due::DueTime;
 use super::shared::{Hold, SharedTimers};
 use super::timer::Change;
 use crate::base::sync::{Arc, Mutex};
-use crate::store::Deferred;
+use crate::wall::Deferred;
 use crate::{Producer, Record, Result, Transaction};
 
 /// Sets and cancels timers as a part of a transaction. Created by [`Timers::within`](super::Timers::within).

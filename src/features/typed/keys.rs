@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, RangeBounds};
 
 use crate::base::sync::{Mutex, MutexGuard};
-use crate::topic::internal::{Replay, Replayable};
+use crate::wall::{Replay, Replayable};
 use crate::{IsolationLevel, Offset, Partition, Records, Result, Topic};
 
 /// The lower and the upper bound of encoded keys.

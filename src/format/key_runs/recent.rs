@@ -103,7 +103,6 @@ impl Recent {
     }
 
     /// Removes the entries for whose offsets `is_removed` returns `true`.
-    #[cfg(any(feature = "events", feature = "encryption"))]
     pub(crate) fn remove(&mut self, is_removed: &dyn Fn(Offset) -> bool) {
         let mut kept_count = 0;
         for number in 0..self.links.len() {
@@ -194,7 +193,6 @@ impl Recent {
 
     /// Counts the entries with a hash at these offsets. Beyond the last `enough` ones, it assumes that the earlier
     /// offsets have them at the same rate.
-    #[cfg(feature = "events")]
     pub(crate) fn count_within(&self, hash: u64, offsets: Range<Offset>, enough: usize) -> usize {
         let start = offsets.start.max(self.from);
         let end = offsets.end.min(self.to);

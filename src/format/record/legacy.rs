@@ -153,7 +153,6 @@ pub(super) fn parse_short(bytes: &[u8], need: usize) -> Result<BatchHeader, Inva
 
 /// Parses the header of a batch that has its offset and length, but only zeros from its magic byte on. A crash can
 /// leave such a batch. Kafka's tools show it as a damaged message of format 0 with an empty key and an empty value.
-#[cfg(feature = "cli")]
 pub(crate) fn parse_zeroed(bytes: &[u8]) -> Option<BatchHeader> {
     let mut empty: [u8; empty_message_size(0)] = get(bytes, 0)?;
     let batch_length = i32::from_be_bytes(get(bytes, at::LENGTH)?);

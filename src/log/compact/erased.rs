@@ -51,7 +51,6 @@ pub(crate) fn read(storage: &dyn Storage, root: &Path) -> Result<ErasuresByParti
 }
 
 /// Notes that the records at these ascending offsets are about to be erased.
-#[cfg(any(feature = "events", feature = "encryption"))]
 pub(super) fn note(env: &LogEnv, partition: (String, i32), offsets: &[Offset]) -> Result<()> {
     let (Some(&first), Some(&last)) = (offsets.first(), offsets.last()) else { return Ok(()) };
     let _turn = env.erased_file.take();

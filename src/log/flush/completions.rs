@@ -137,7 +137,6 @@ impl Log {
 
     /// Waits like [`Log::wait_committed`] without blocking the thread: the maintenance threads sync, also if the
     /// future is dropped.
-    #[cfg(feature = "events")]
     pub(crate) async fn committed(self: &Arc<Self>, end: Offset) -> Result<()> {
         if self.high_watermark() >= end {
             return Ok(());

@@ -16,7 +16,6 @@
 //! - An index that cannot be read or written is never a reason to refuse a search or an append.
 
 mod build;
-#[cfg(any(feature = "events", feature = "encryption"))]
 mod erasure;
 mod files;
 mod find;

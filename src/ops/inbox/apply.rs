@@ -152,7 +152,8 @@ fn failures(store: &Store) -> Answer {
 /// Commits offsets for a group. A forced commit is refused for the group of a stream application.
 fn commit(group: &Group, by_force: bool, offsets: &[NewOffset]) -> Result<()> {
     let store = group.store();
-    if by_force && store.topic(&TopicRole::StreamProgress.name(group.id())).is_ok() {
+    let progress = store.topic(&TopicRole::StreamProgress.name(group.id()));
+    if by_force && progress.is_ok_and(|progress| !progress.config().is_of_program()) {
         return Err(refused(format!(
             "the offsets of group {:?} belong to the state of a stream application; stop it, and reset the application",
             group.id()

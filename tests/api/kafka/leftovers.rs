@@ -1,15 +1,14 @@
 //! Files of this crate that a broker leaves behind, because it does not know them.
 
-use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
 use logstead::{Acks, CleanupPolicy, Record, TopicConfig};
 
-use crate::common::manual;
+use crate::common::manual_on;
 
 #[test]
 fn the_digest_of_a_segment_that_a_broker_has_merged_is_no_sign_of_a_loss() {
     let disk = SimDisk::new(1);
-    let options = || manual(&ManualClock::new(1_700_000_000_000)).disk(&disk);
+    let options = || manual_on(&disk);
     let store = options().open("/s").unwrap();
     let topic =
         store.create_topic("t", TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();

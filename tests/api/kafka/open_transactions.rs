@@ -2,11 +2,10 @@
 //! directory reports them, and `read_committed` consumers can get past them.
 
 use logstead::admin::RecoveryEvent;
-use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
 use logstead::{Acks, CleanupPolicy, ConsumerConfig, IsolationLevel, Record, Store, TopicConfig};
 
-use crate::common::manual;
+use crate::common::manual_on;
 
 const BROKER: &str = "/k/data";
 const STORE: &str = "/s/data";
@@ -89,7 +88,7 @@ fn goes_on_behind_the_transaction(store: &Store) {
 fn opening_a_brokers_directory_reports_open_transactions() {
     for in_order in [false, true] {
         let disk = broker(in_order);
-        let open = || manual(&ManualClock::new(1_700_000_000_000)).disk(&disk).open(BROKER).unwrap();
+        let open = || manual_on(&disk).open(BROKER).unwrap();
         let store = open();
         let report = store.recovery_report();
         assert_eq!(report.clean, in_order);
@@ -114,7 +113,7 @@ fn opening_a_brokers_directory_reports_open_transactions() {
 #[test]
 fn a_transaction_that_a_broker_has_left_open_can_be_aborted() {
     let disk = broker(true);
-    let open = |dir: &str| manual(&ManualClock::new(1_700_000_000_000)).disk(&disk).open(dir).unwrap();
+    let open = |dir: &str| manual_on(&disk).open(dir).unwrap();
     let taken = open(STORE);
     taken.take_from_broker(BROKER, "pay", TopicConfig::default().retention(None)).unwrap();
     for store in [open(BROKER), taken] {
@@ -131,7 +130,7 @@ fn a_transaction_that_a_broker_has_left_open_can_be_aborted() {
 #[test]
 fn taking_a_topic_reports_open_transactions() {
     let disk = broker(true);
-    let store = manual(&ManualClock::new(1_700_000_000_000)).disk(&disk).open(STORE).unwrap();
+    let store = manual_on(&disk).open(STORE).unwrap();
     let taken = store.take_from_broker(BROKER, "pay", TopicConfig::default().retention(None)).unwrap();
     let open = taken.open_transaction.unwrap();
     let known = &store.describe_producers("pay", 1).unwrap()[0];
@@ -147,7 +146,7 @@ fn a_compaction_keeps_the_last_sequence_number_of_each_producer_of_a_broker() {
         let disk = broker(true);
         let log = [batch_with(0, 0, "replaced", Some(producer)), batch(1, "last", None)].concat();
         disk.write_file(format!("{BROKER}/pay-1/00000000000000000000.log"), log).unwrap();
-        let open = || manual(&ManualClock::new(1_700_000_000_000)).disk(&disk).open(BROKER).unwrap();
+        let open = || manual_on(&disk).open(BROKER).unwrap();
         let store = open();
         store.update_topic("pay", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
         store.compact_now("pay").unwrap();

@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use logstead::archive::Repair;
-use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
 use logstead::{
     Acks, ConsumerConfig, ErrorKind, IsolationLevel, Record, Result, Store, StoreOptions, TopicConfig,
 };
 
-use crate::common::manual;
+use crate::common::manual_on;
 
 const DIR: &str = "/s";
 
@@ -32,7 +31,7 @@ struct World {
 impl World {
     fn new() -> Result<World> {
         let disk = SimDisk::new(1);
-        let options = manual(&ManualClock::new(1_700_000_000_000)).disk(&disk);
+        let options = manual_on(&disk);
         Ok(World { writer: options.clone().open(DIR)?, disk, options })
     }
 

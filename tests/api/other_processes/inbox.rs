@@ -454,7 +454,8 @@ fn members_continue_at_the_offsets_of_a_forced_reset_whatever_they_commit_before
         consumer.commit().unwrap();
         assert_eq!(group.committed().unwrap()[0].1.offset, 3);
 
-        store.create_topic("g-stream-progress", TopicConfig::default()).unwrap();
+        let of_application = TopicConfig::from_properties([("logstead.role", "progress")]).unwrap();
+        store.create_topic("g-stream-progress", of_application).unwrap();
         assert!(inbox.force_reset(&plan).unwrap_err().to_string().contains("stream application"));
     }
 }

@@ -4,15 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use logstead::clock::ManualClock;
 use logstead::testing::{FaultOp, SimDisk};
 use logstead::{Acks, Partition, ProducerConfig, Record, Store, TopicConfig};
 
-use crate::common::{Caller, manual};
+use crate::common::{Caller, manual_on};
 use crate::waiting::until;
 
 fn open(disk: &SimDisk, config: TopicConfig) -> (Store, Partition) {
-    let store = manual(&ManualClock::new(1_700_000_000_000)).disk(disk).open("/s").unwrap();
+    let store = manual_on(disk).open("/s").unwrap();
     let partition = store.create_topic("t", config).unwrap().partition(0).unwrap();
     (store, partition)
 }

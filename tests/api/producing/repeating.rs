@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{Error, ErrorKind, Producer, ProducerConfig, Record, Result, Store, TopicConfig};
 
-use crate::common::{after_power_cut, manual};
+use crate::common::{after_power_cut, manual_on};
 use crate::tasks::block_on;
 
 fn open(disk: &SimDisk) -> Store {
-    let store = manual(&ManualClock::new(1_700_000_000_000)).disk(disk).open("/s").unwrap();
+    let store = manual_on(disk).open("/s").unwrap();
     for topic in ["t", "u"] {
         store.open_topic(topic, TopicConfig::default()).unwrap();
     }

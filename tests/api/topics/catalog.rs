@@ -11,20 +11,15 @@ use logstead::admin::Maintenance;
 use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, Durability, Error, ErrorKind, Producer, ProducerConfig, Record, Store, StoreOptions, Topic,
-    TopicConfig,
+    Acks, Durability, Error, ErrorKind, Producer, ProducerConfig, Record, Store, Topic, TopicConfig,
 };
 
-use crate::common::{self, Random, in_parallel, manual, seed, telling, topic_config, used, value};
+use crate::common::{self, Random, in_parallel, manual, manual_on, seed, telling, topic_config, used, value};
 
 const DIR: &str = "/s/data";
 
-fn options(disk: &SimDisk) -> StoreOptions {
-    manual(&ManualClock::new(1_700_000_000_000)).disk(disk)
-}
-
 fn open(disk: &SimDisk) -> Store {
-    options(disk).open(DIR).unwrap()
+    manual_on(disk).open(DIR).unwrap()
 }
 
 fn append(topic: &Topic, partition: i32, value: &[u8]) -> i64 {
@@ -71,7 +66,7 @@ fn a_program_that_opens_its_topic_runs_again_and_hears_only_of_settings_that_it_
     assert!(matches!(invalid.kind(), ErrorKind::InvalidConfig { .. }));
 
     // A read-only store can open the topic, but not create one.
-    let reader = options(&disk).open_read_only(DIR).unwrap();
+    let reader = manual_on(&disk).open_read_only(DIR).unwrap();
     assert_eq!(reader.open_topic("t", config.clone()).unwrap().partitions(), 4);
     assert!(matches!(reader.open_topic("new", config).unwrap_err().kind(), ErrorKind::ReadOnly { .. }));
 }
@@ -261,7 +256,7 @@ fn changes_that_are_not_possible_return_the_reason() {
     let invalid = store.update_topic("t", topic.config().segment_bytes(1)).unwrap_err();
     assert!(matches!(invalid.kind(), ErrorKind::InvalidConfig { .. }), "{invalid}");
     store.close().unwrap();
-    let reader = options(&disk).open_read_only(DIR).unwrap();
+    let reader = manual_on(&disk).open_read_only(DIR).unwrap();
     for refused in [reader.delete_topic("t"), reader.update_topic("t", TopicConfig::default())] {
         assert!(matches!(refused.unwrap_err().kind(), ErrorKind::ReadOnly { .. }));
     }
@@ -387,7 +382,7 @@ fn any_topic_keeps_its_settings_if_either_file_of_the_catalog_is_lost() {
     // A store of version 0.2 lacks the copy too, until it is opened.
     for lost in ["logstead-topics", "logstead-settings", "logstead-topics"] {
         disk.delete_file(Path::new(DIR).join(lost)).unwrap();
-        assert_eq!(options(&disk).open_read_only(DIR).unwrap().topic("t").unwrap().config(), config);
+        assert_eq!(manual_on(&disk).open_read_only(DIR).unwrap().topic("t").unwrap().config(), config);
         assert_eq!(open(&disk).topic("t").unwrap().config(), config);
     }
 }
@@ -726,7 +721,7 @@ fn an_interrupted_change_is_finished_later_if_the_disk_is_full() {
     for point in points {
         let disk = point.killed(1);
         disk.set_capacity(Some(used(&disk)));
-        let store = options(&disk).open(DIR).unwrap_or_else(|e| panic!("operation {}: {e}", point.op()));
+        let store = manual_on(&disk).open(DIR).unwrap_or_else(|e| panic!("operation {}: {e}", point.op()));
         let names = store.topic_names();
         drop(store);
         disk.set_capacity(None);
@@ -844,7 +839,7 @@ fn the_largest_value_of_a_setting_is_refused_or_the_store_opens_again_and_keeps_
     ];
     for (number, set) in setters.into_iter().enumerate() {
         let (disk, config) = (SimDisk::new(1), set(TopicConfig::default(), u64::MAX));
-        let store = options(&disk).open(DIR).unwrap();
+        let store = manual_on(&disk).open(DIR).unwrap();
         if let Err(error) = store.create_topic("t", config.clone()) {
             assert!(matches!(error.kind(), ErrorKind::InvalidConfig { .. }), "{number}: {error}");
             continue;
@@ -852,7 +847,7 @@ fn the_largest_value_of_a_setting_is_refused_or_the_store_opens_again_and_keeps_
         store.producer().unwrap().send_all([Record::to("t").value("v")]).unwrap();
         store.maintain().unwrap();
         store.close().unwrap();
-        let store = options(&disk).open(DIR).unwrap();
+        let store = manual_on(&disk).open(DIR).unwrap();
         store.run_retention_now().unwrap();
         let topic = store.open_topic("t", config).unwrap();
         assert!(topic.partition(0).unwrap().get(0).unwrap().is_some(), "{number}");

@@ -3,15 +3,14 @@
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
-use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{Acks, ErrorKind, ProducerConfig, Record, Store, TopicConfig};
 
-use crate::common::{Caller, ThreadState, manual};
+use crate::common::{Caller, ThreadState, manual_on};
 use crate::tasks::Task;
 
 fn open(disk: &SimDisk) -> Store {
-    manual(&ManualClock::new(1_700_000_000_000)).disk(disk).open("/s").unwrap()
+    manual_on(disk).open("/s").unwrap()
 }
 
 fn record() -> Record<'static> {

@@ -367,7 +367,9 @@ fn store_plain_rows() -> Result<(SimDisk, SubjectKeys)> {
     let keys = SubjectKeys::open(&vault)?;
     let shop = Shop::open(&disk, keys.clone())?;
     shop.append("came", &["ada", "bob"])?;
-    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true).encrypted();
+    // Version 0.1 has recorded no roles.
+    let config = TopicConfig::from_properties([("logstead.role", "unknown")])?;
+    let config = config.cleanup_policy(CleanupPolicy::COMPACT).index_keys(true).encrypted();
     let view = shop.store.create_topic(TOPIC, config)?.partition(0)?;
     for (name, value) in [("ada", "0"), ("bob", "1"), ("cyd", "1"), ("dan", "1"), ("ada", "1"), ("eve", "1")]
     {

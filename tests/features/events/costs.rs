@@ -15,19 +15,15 @@ use logstead::events::{
 use logstead::state::StateStorage;
 use logstead::stream::{AppConfig, Builder};
 use logstead::testing::SimDisk;
-use logstead::{Acks, Error, Record, Result, Store, StoreOptions, TopicConfig};
+use logstead::{Acks, Error, Record, Result, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
-use crate::common::{Random, cases, manual, sample, seed, telling};
+use crate::common::{Random, cases, manual, manual_on, sample, seed, telling};
 
 const VIEW: &str = "e.view.v";
 
-fn options(disk: &SimDisk) -> StoreOptions {
-    manual(&ManualClock::new(1_700_000_000_000)).disk(disk)
-}
-
 fn open(disk: &SimDisk) -> Result<(Store, Events)> {
-    let store = options(disk).open("/s")?;
+    let store = manual_on(disk).open("/s")?;
     Events::open(&store, "e").map(|events| (store, events))
 }
 
@@ -130,7 +126,7 @@ fn the_index_has_no_entry_of_an_erased_event_after_a_close_or_a_crash() -> Resul
     // A close writes the entries of such events to a file, however few they are.
     const EVENT_BYTES: usize = 17 << 10;
     let open = |disk: &SimDisk| {
-        let store = options(disk).index_run_entries(32).open("/s")?;
+        let store = manual_on(disk).index_run_entries(32).open("/s")?;
         Events::open(&store, "e").map(|events| (store, events))
     };
     // Each event has an entry for its stream, and one for its kind.
@@ -325,7 +321,7 @@ fn the_database_of_a_table_continues_if_it_has_missed_a_commit() {
     const CHANGELOG: &str = "app-rows-changelog";
     for (value, is_compacted) in [(Some("new"), true), (None, false)] {
         assert_flat(50, |times| {
-            let store = options(&SimDisk::new(1)).open("/s")?;
+            let store = manual_on(&SimDisk::new(1)).open("/s")?;
             let input = store.create_topic("in", TopicConfig::keep_all())?.partition(0)?;
             let run = |storage| {
                 let app = Builder::new("app");
@@ -499,7 +495,7 @@ fn a_subscription_to_one_stream_catches_up_through_the_index() {
 #[test]
 fn a_type_that_lists_its_converted_kinds_leaves_the_index_of_kinds_on() {
     assert_flat(10, |times| {
-        let store = options(&SimDisk::new(1)).open("/s")?;
+        let store = manual_on(&SimDisk::new(1)).open("/s")?;
         let events = Events::open_with(&store, "e", TopicConfig::default().index_headers(["type"]))?
             .with_type::<Booked>();
         fill(&events, 0..100 * times, 1)?;
@@ -519,10 +515,10 @@ fn the_keys_of_new_subjects_in_one_batch_share_a_sync() {
     assert_flat(2, |times| {
         let disk = SimDisk::new(1);
         let vault = |disk: &SimDisk| {
-            SubjectKeys::open(&options(disk).keyring(Key::from_bytes([7; 32])).open("/vault")?)
+            SubjectKeys::open(&manual_on(disk).keyring(Key::from_bytes([7; 32])).open("/vault")?)
         };
         let keys = vault(&disk)?;
-        let store = options(&SimDisk::new(1)).keyring(keys.clone()).open("/s")?;
+        let store = manual_on(&SimDisk::new(1)).keyring(keys.clone()).open("/s")?;
         let events = Events::open_with(&store, "e", TopicConfig::default().encrypted())?;
         let letters = store.create_topic("t", TopicConfig::keep_all().encrypted())?.partition(0)?;
         say(&events, "first", "")?;

@@ -8,7 +8,7 @@ use logstead::testing::SimDisk;
 use logstead::{Acks, Durability, ErrorKind, Record, Store, TopicConfig};
 
 use super::room::{Change, Room, open_manual};
-use crate::common::{Random, cases, manual, seed};
+use crate::common::{Random, cases, manual, manual_on, seed};
 
 fn append(events: &Events, stream: &str, kind: &str) {
     events.append(stream, Expected::Any, [Event::new(kind, "")]).unwrap();
@@ -123,7 +123,7 @@ fn a_bookmark_is_refused_by_a_store_that_was_restored_also_after_it_has_grown_ag
 }
 
 fn without_syncs() -> (Store, Events) {
-    let store = manual(&ManualClock::new(1_700_000_000_000)).disk(&SimDisk::new(1)).open("/data").unwrap();
+    let store = manual_on(&SimDisk::new(1)).open("/data").unwrap();
     let config = TopicConfig::default().durability(Durability::PageCache).index_headers(["type"]);
     let events = Events::open_with(&store, "plant", config).unwrap();
     (store, events)

@@ -13,7 +13,7 @@ use logstead::testing::SimDisk;
 use logstead::{Acks, ErrorKind, Record, Result, Store, TopicConfig, header};
 
 use super::room::{Change, Room, open_manual};
-use crate::common::{manual, sample, telling};
+use crate::common::{manual, manual_on, sample, telling};
 
 const VIEW: &str = "hotel.view.sums";
 const POSITION: &[u8] = b"\xffposition";
@@ -195,7 +195,7 @@ fn a_release_answers_on_a_full_disk_and_deletes_the_old_rows_later() -> Result<(
 fn a_new_build_keeps_rows_whose_events_are_corrupt_and_says_so() -> Result<()> {
     let disk = SimDisk::new(1);
     let open = || -> Result<(Store, Events)> {
-        let store = manual(&ManualClock::new(1_700_000_000_000)).disk(&disk).open("/data")?;
+        let store = manual_on(&disk).open("/data")?;
         let events = Events::open_with(&store, "hotel", TopicConfig::default().segment_bytes(1_000))?;
         Ok((store, events))
     };
@@ -305,7 +305,7 @@ fn a_state_that_its_codec_would_change_gets_no_snapshot() -> Result<()> {
 fn an_iteration_shows_the_rows_of_one_moment_by_keys_and_by_an_index() -> Result<()> {
     const ACCOUNTS: u32 = 700;
     for config in [TopicConfig::default(), TopicConfig::default().encrypted()] {
-        let options = manual(&ManualClock::new(1_700_000_000_000)).disk(&SimDisk::new(1));
+        let options = manual_on(&SimDisk::new(1));
         let store = if config.get_encrypted() { options.keyring(Key::from_bytes([7; 32])) } else { options };
         let events = Events::open_with(&store.open("/s")?, "bank", config)?;
         let balances = events.view_with(

@@ -4,12 +4,11 @@ use std::error::Error;
 use std::time::Duration;
 
 use logstead::Store;
-use logstead::clock::ManualClock;
 use logstead::events::{EventType, Events, TypedAggregate, Upgrade};
 use logstead::testing::SimDisk;
 use serde::{Deserialize, Serialize};
 
-use crate::common::manual;
+use crate::common::manual_on;
 
 pub(super) type Failure = Box<dyn Error + Send + Sync>;
 
@@ -66,7 +65,7 @@ pub(super) fn book(day: u32) -> impl Fn(&Room) -> Result<[Change; 1], Failure> +
 
 /// Opens an event store that syncs only for blocking calls and in `Store::maintain`.
 pub(super) fn open_manual(disk: &SimDisk) -> (Store, Events) {
-    let store = manual(&ManualClock::new(1_700_000_000_000)).disk(disk).open("/data").unwrap();
+    let store = manual_on(disk).open("/data").unwrap();
     let events = Events::open(&store, "hotel").unwrap();
     (store, events)
 }

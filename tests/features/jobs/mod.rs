@@ -21,7 +21,6 @@ mod stopping;
 mod stuck;
 mod timer_faults;
 mod timers;
-mod type_names;
 mod unasked_timers;
 mod waking;
 

@@ -8,7 +8,7 @@ use logstead::testing::SimDisk;
 use logstead::{Record, TopicConfig};
 
 use super::{caught_up, count, counter, old, run, send};
-use crate::common::manual;
+use crate::common::{manual, manual_on};
 
 #[test]
 fn forgetting_undoes_nothing_that_the_application_has_caught_up_with() {
@@ -50,7 +50,7 @@ fn a_subject_is_found_in_each_encoding_of_a_key() {
     for was_stored_before in [false, true] {
         // That version has processed the same records, and has forgotten "7", which removed only "7/1".
         let disk = if was_stored_before { old::disk_of_3196f112("subjects") } else { SimDisk::new(1) };
-        let options = manual(&ManualClock::new(1_700_000_000_000)).disk(&disk);
+        let options = manual_on(&disk);
         let vault = options.clone().keyring(Key::from_bytes([7; 32])).open("/vault").unwrap();
         let keys = SubjectKeys::open_by(&vault, move |_, key| before_slash(key.unwrap_or_default())).unwrap();
         let rows = |store: &logstead::Store| {

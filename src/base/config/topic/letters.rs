@@ -19,7 +19,6 @@ impl TopicConfig {
     }
 
     /// Sets [`LetterMarks::has_marked_old_topics`].
-    #[cfg(feature = "events")]
     pub(crate) fn with_old_topics_marked(mut self) -> Self {
         self.letters.has_marked_old_topics = true;
         self.name(table::OLD_TOPICS_MARKED)

@@ -126,7 +126,7 @@ impl TopicConfig {
         self.retention.validate_groups()?;
         self.index.validate()?;
         let defaults = TopicConfig::default().every_property();
-        let mut properties = self.every_property();
+        let mut properties = self.clone().with_role_shown().every_property();
         properties.retain(|property @ (name, _)| {
             self.named.specified.contains(name) || !defaults.contains(property)
         });
@@ -142,17 +142,13 @@ impl TopicConfig {
     /// Rebuilds a configuration from the result of [`TopicConfig::to_settings`].
     pub(crate) fn from_settings(settings: &[Setting]) -> Result<TopicConfig> {
         let mut config = TopicConfig::default();
-        let all_properties = config.every_property();
         for Setting { name, value, is_specified, is_set } in settings {
-            // Look the name up to get it as a `&'static str`.
-            let (name, _) =
-                all_properties.iter().find(|(known, _)| known == name).ok_or_else(|| unknown(name))?;
-            config.set(name, value)?;
+            let name = config.set(name, value)?;
             if *is_specified {
-                config.named.specified.insert(*name);
+                config.named.specified.insert(name);
             }
             if *is_set {
-                config.named.set.insert(*name);
+                config.named.set.insert(name);
             }
         }
         Ok(config)

@@ -29,13 +29,11 @@ fn info(meta: &Metadata) -> FileInfo {
 }
 
 /// Describes an open file.
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn info_of(file: &File) -> io::Result<FileInfo> {
     Ok(info(&file.metadata()?))
 }
 
 /// Describes the file or directory at `path`, following symbolic links.
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn info_of_target(path: &Path) -> io::Result<FileInfo> {
     Ok(info(&std::fs::metadata(path)?))
 }
@@ -46,7 +44,6 @@ pub(crate) fn info_of_name(path: &Path) -> io::Result<FileInfo> {
 }
 
 /// Describes an entry of a listing, which may be a symbolic link.
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn info_of_entry(entry: &DirEntry) -> io::Result<FileInfo> {
     Ok(info(&entry.metadata()?))
 }
@@ -114,7 +111,6 @@ pub(crate) fn handle_for_sync(_file: &File, _id: (u64, u64)) -> io::Result<Optio
 
 /// Reads at a position, with one call.
 #[inline]
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn read_at(file: &File, into: &mut [u8], position: u64) -> io::Result<usize> {
     file.read_at(into, position)
 }
@@ -133,7 +129,6 @@ pub(crate) fn write_parts_at(file: &File, parts: &[IoSlice<'_>], position: u64) 
 }
 
 /// Returns true if standard output is a regular file.
-#[cfg(feature = "cli")]
 pub fn is_output_a_file() -> bool {
     use std::os::fd::AsFd;
     let out = io::stdout().as_fd().try_clone_to_owned();

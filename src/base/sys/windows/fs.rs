@@ -66,7 +66,6 @@ fn ns_since_1970(time: i64) -> i128 {
 }
 
 /// Describes an open file.
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn info_of(file: &File) -> io::Result<FileInfo> {
     let handle_info = information(file)?;
     // A directory or a reparse point needs a further call, because a reparse point can still be a regular file.
@@ -95,7 +94,6 @@ fn info_at(path: &Path, flags: u32) -> io::Result<FileInfo> {
 }
 
 /// Describes the file or directory at `path`, following symbolic links.
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn info_of_target(path: &Path) -> io::Result<FileInfo> {
     info_at(path, 0)
 }
@@ -106,7 +104,6 @@ pub(crate) fn info_of_name(path: &Path) -> io::Result<FileInfo> {
 }
 
 /// Describes an entry of a listing, which may be a symbolic link.
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn info_of_entry(entry: &DirEntry) -> io::Result<FileInfo> {
     // The listing itself has no ids, and old sizes of files that are open.
     info_of_name(&entry.path())
@@ -228,7 +225,6 @@ pub(crate) fn stop_reading_ahead(_file: &File) -> io::Result<()> {
 }
 
 /// Reads at a position, with one call.
-#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn read_at(file: &File, into: &mut [u8], position: u64) -> io::Result<usize> {
     file.seek_read(into, position)
 }
@@ -253,7 +249,6 @@ pub(crate) fn write_parts_at(file: &File, parts: &[IoSlice<'_>], position: u64) 
 }
 
 /// Returns true if standard output is a regular file.
-#[cfg(feature = "cli")]
 pub fn is_output_a_file() -> bool {
     use windows_sys::Win32::Storage::FileSystem::{FILE_TYPE_DISK, GetFileType};
     // SAFETY: the call only asks about the handle, and accepts one that is not valid.

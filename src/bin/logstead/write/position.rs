@@ -6,7 +6,7 @@
 //! the default settings also read aborted records, and would get rows twice.
 
 use logstead::inbox::Inbox;
-use logstead::inspect::TopicRole;
+use logstead::inspect::{TopicRole, with_role};
 use logstead::{Acks, CleanupPolicy, Compression, Partition, Record, Store, Topic, TopicConfig};
 use serde_json::{Value, json};
 
@@ -187,7 +187,7 @@ fn open_position_topic(
         // If `topic` accepts no rows through an inbox, fail before the other topic is created. The outlet is opened
         // only for this check, so it gets no producer name.
         Outlet::open(inbox, topic, None, compression)?;
-        inbox.create_topic(name, config)?;
+        inbox.create_topic(name, with_role(config, TopicRole::Position))?;
     }
     Ok(store.topic(name)?.partition(0)?)
 }

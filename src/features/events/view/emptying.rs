@@ -9,8 +9,8 @@ use super::shared::{Cutting, SharedView};
 use super::stored::{POSITION, RowLookup};
 use crate::base::sync::Arc;
 use crate::features::events::Events;
-use crate::format::cipher::hashed::HashSecret;
-use crate::topic::internal::Purpose;
+use crate::features::hashes::HashSecret;
+use crate::wall::Purpose;
 use crate::{Acks, Partition, Record, Result};
 
 impl Events {

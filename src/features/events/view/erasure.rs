@@ -62,7 +62,7 @@ impl ErasingView {
 
 /// Returns whether a topic is that of a view. Its name alone does not show that.
 pub(in crate::features::events) fn is_view(store: &Store, topic: &Topic) -> Result<bool> {
-    if !TopicRole::View.fits(topic.name()) {
+    if !topic.settings().has_role(topic.name(), TopicRole::View) {
         return Ok(false);
     }
     let has_position = Position::read(&topic.raw_partition(0)?).is_ok_and(|position| !position.is_blank());

@@ -10,7 +10,7 @@ use super::position::Position;
 use super::shared::SharedView;
 use super::stored::RowLookup;
 use crate::features::events::Events;
-use crate::format::cipher::hashed::HashSecret;
+use crate::features::hashes::HashSecret;
 use crate::{Acks, Partition, Result};
 
 /// About this many bytes of records are copied with one batch.

@@ -7,7 +7,7 @@ use super::position::invalid_view;
 use super::{Moment, StoredCuts, View};
 use crate::base::sync::Arc;
 use crate::features::state::Overlay;
-use crate::topic::internal::LogVersion;
+use crate::wall::LogVersion;
 use crate::{Error, Result};
 
 /// The values that an iteration sees in place of those of the replica. `None` if one could not be kept.

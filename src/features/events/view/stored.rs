@@ -4,9 +4,10 @@
 //! one, except a view of 0.1 whose rows could not be copied yet (`hiding`).
 
 use super::changes::Changes;
+use crate::features::hashes::HashSecret;
 use crate::features::state::{RecordKey, RowHeaders, row_key};
-use crate::format::cipher::hashed::{HashSecret, is_hashed};
 use crate::reading::SharedRecord;
+use crate::wall::is_hashed;
 use crate::{Offset, Partition, Record, RecordRef, Result, Topic};
 
 /// The key of the position. No row has it: see `codecs::escape`.

@@ -10,9 +10,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use super::{RecordQueue, Schedule};
-use crate::client::group::returns::has_source;
 use crate::features::pool::task::{Item, QueueId};
-use crate::topic::growth::History;
+use crate::wall::{History, has_source};
 use crate::{Offset, TopicPartition};
 
 #[derive(Debug, Default)]

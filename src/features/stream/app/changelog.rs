@@ -8,13 +8,13 @@ use std::collections::HashMap;
 use super::plan::Plan;
 use super::progress::RECORD_OVERHEAD;
 use crate::base::failures::Work;
+use crate::features::hashes::HashSecret;
 use crate::features::state::{RecordKey, RowHeaders, row_key};
 use crate::features::stream::fault::StepResult;
 use crate::features::stream::graph::{StateSpec, StepKind};
 use crate::features::stream::ids::{StateId, TopicId};
 use crate::features::stream::state::LocalState;
-use crate::format::cipher::SUBJECT;
-use crate::format::cipher::hashed::{HashSecret, ROW, is_hashed};
+use crate::wall::{ROW, SUBJECT, is_hashed};
 use crate::{IsolationLevel, Offset, Partition, Record, RecordRef, Result, Store, Transaction, header};
 
 /// Returns whether the rows of a state can have other keys than the input of the application. Records with new keys

@@ -23,7 +23,7 @@ use super::topics::numbers;
 use crate::base::types::TopicRole;
 use crate::features::handlers::Stoppable;
 use crate::features::stream::fault::StepResult;
-use crate::store::Attachment;
+use crate::wall::Attachment;
 use crate::{ErrorKind, Result, Store, Topic};
 
 /// The applications with tables that read one topic.
@@ -74,10 +74,9 @@ fn without_runs<T>(store: &Store, topic: &str, work: impl FnOnce() -> Result<T>)
 
 /// Returns the names of the applications that have stored tables.
 fn stored_apps(store: &Store) -> Vec<String> {
-    let topics = store.topics();
-    Vec::from_iter(
-        topics.iter().filter_map(|topic| Some(TopicRole::StreamProgress.stem(topic.name())?.to_owned())),
-    )
+    let role = TopicRole::StreamProgress;
+    let topics = store.topics().into_iter().filter(|topic| topic.settings().has_role(topic.name(), role));
+    Vec::from_iter(topics.filter_map(|topic| Some(role.stem(topic.name())?.to_owned())))
 }
 
 fn read_progress(store: &Store, app: &str) -> Result<Progress> {
@@ -122,7 +121,7 @@ mod of_records {
 
     use super::*;
     use crate::Offset;
-    use crate::topic::internal::LogVersion;
+    use crate::wall::LogVersion;
 
     /// While the topic loses no record after an erasure, a call that finds no record has nothing to take out of a
     /// table. It must not end the runs: an application that erases would repeat that call for ever.

@@ -18,7 +18,7 @@ use crate::features::stream::clock::{Closing, UNKNOWN};
 use crate::features::stream::ids::TopicId;
 use crate::features::stream::messages::Message;
 use crate::features::stream::state::KeyHasher;
-use crate::topic::growth::History;
+use crate::wall::History;
 use crate::{Offset, Result, Topic};
 
 /// The former tasks of the keys in one part of the topology, in which an input of windows has grown.

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 
 use crate::Offset;
 use crate::features::stream::ids::TopicId;
-use crate::topic::internal::TruncationCount;
+use crate::wall::TruncationCount;
 
 /// The records and timers for which a call waits.
 pub(super) struct Goal {

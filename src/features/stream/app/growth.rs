@@ -8,8 +8,7 @@ use crate::features::handlers::Stoppable;
 use crate::features::stream::graph::{Graph, StepKind};
 use crate::features::stream::grouped::Method;
 use crate::features::stream::ids::{StepId, TopicId};
-use crate::topic::growth::Period;
-use crate::topic::partitioner::murmur2;
+use crate::wall::{Period, murmur2};
 use crate::{Offset, Result, Topic};
 
 /// Returns the end offsets of all partitions at each growth, the oldest first. `starts` has the offsets from which the

@@ -10,7 +10,7 @@ use super::topics::{numbers, read_last_keys};
 use crate::features::stream::clock::{Clock, UNKNOWN};
 use crate::features::stream::fault::{Fault, StepResult};
 use crate::features::stream::state::{Layout, StoredRow};
-use crate::topic::partitioner::partition_of;
+use crate::wall::partition_of;
 use crate::{Offset, Result};
 
 /// Moves the restored rows that are in the wrong task, and aligns the clocks of the tasks. Returns

@@ -37,6 +37,11 @@ use crate::{ErrorKind, Result, Store, Topic};
 pub fn reset(store: &Store, name: &str) -> Result<()> {
     // The guard keeps the application from starting meanwhile.
     let _name = NameGuard::take(store, name)?;
+    let progress = store.find_topic(&progress::topic_name(name))?;
+    if let Some(own) = progress.filter(|topic| topic.settings().is_of_program()) {
+        let why = "the program has created it, and no application has used it; delete it yourself, if it is not needed";
+        return Err(ErrorKind::InvalidTopic { topic: own.name().to_owned(), why }.into());
+    }
     // The offsets are deleted first. If the reset is interrupted after that, the next start finds rows without offsets,
     // and refuses to use them.
     match store.group(name).delete() {

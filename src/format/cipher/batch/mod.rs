@@ -3,15 +3,14 @@
 mod decryption;
 
 use std::borrow::Cow;
-use std::hash::{BuildHasher, RandomState};
 
 use super::envelope::{self, Envelopes, OVERHEAD, Visible};
 use super::hashed::{ROW, is_hashed};
 use super::keyring::ask;
-#[cfg(feature = "events")]
 use super::prepared::Prepared;
 use super::{ERASED, Key, KeyId, KeyLookup, SUBJECT, SharedKeyring};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::random::random_number;
 use crate::base::types::{Offset, TopicName, TopicRole};
 use crate::format::record::{
     BatchBuilder, BatchFields, BatchHeader, Compression, Fill, Header, Invalid, RawRecord, RecordIter,
@@ -51,10 +50,10 @@ impl Chosen {
 
 impl LogCipher {
     pub(crate) fn new(keyring: &SharedKeyring, topic: &TopicName, partition: i32) -> LogCipher {
+        // The name decides where a header names the subject, because the files must decrypt without the catalog.
         let is_changelog = TopicRole::Changelog.fits(topic.as_str());
         let is_view = TopicRole::View.fits(topic.as_str());
-        // The keys of this hasher come from the operating system. A program could seed the generator of `fastrand`.
-        let first_salt = RandomState::new().hash_one(partition) as u32;
+        let first_salt = random_number() as u32;
         LogCipher {
             keyring: keyring.clone(),
             topic: topic.clone(),
@@ -341,7 +340,6 @@ impl LogCipher {
     }
 
     /// Chooses the encryption keys for these record keys ahead of an append: see [`Prepared`].
-    #[cfg(feature = "events")]
     pub(crate) fn prepare_keys<'k>(
         &self,
         record_keys: impl IntoIterator<Item = &'k [u8]>,
@@ -352,7 +350,6 @@ impl LogCipher {
     }
 
     /// Returns true if one of the keys was deleted since they were prepared.
-    #[cfg(feature = "events")]
     pub(crate) fn is_outdated(&self, prepared: &Prepared) -> Result<bool> {
         for key in prepared.keys() {
             if matches!(self.find(key.id())?, KeyLookup::Erased) {
@@ -364,15 +361,9 @@ impl LogCipher {
 }
 
 /// Returns the key that was chosen for a record before its append.
-#[cfg_attr(not(feature = "events"), allow(unused_variables))]
 fn prepared_key(record: &RawRecord<'_>) -> Option<Key> {
-    #[cfg(feature = "events")]
-    {
-        let row_key = if is_hashed(record.key) { record.headers.get(ROW) } else { None };
-        super::prepared::key_of(row_key.or(record.key))
-    }
-    #[cfg(not(feature = "events"))]
-    None
+    let row_key = if is_hashed(record.key) { record.headers.get(ROW) } else { None };
+    super::prepared::key_of(row_key.or(record.key))
 }
 
 /// Adds the encrypted records of a batch to `builder`, for an append at `base_offset`. The content of each record is

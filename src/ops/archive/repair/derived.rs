@@ -17,6 +17,7 @@ use crate::topic::catalog::{Catalog, TopicState};
 /// that of any topic.
 fn is_view_of(events: &str, topic: &str, config: &TopicConfig) -> bool {
     topic.starts_with(&TopicRole::View.name(events))
+        && config.has_role(topic, TopicRole::View)
         && is_keyed_state(config)
         && config.get_delete_retention().is_zero()
 }
@@ -24,7 +25,10 @@ fn is_view_of(events: &str, topic: &str, config: &TopicConfig) -> bool {
 fn are_snapshots_of(events: &str, topic: &str, config: &TopicConfig) -> bool {
     let rest = topic.strip_prefix(&TopicRole::Snapshots.name(events));
     let has_name = rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
-    has_name && is_keyed_state(config) && config.durability == Durability::PageCache
+    has_name
+        && config.has_role(topic, TopicRole::Snapshots)
+        && is_keyed_state(config)
+        && config.durability == Durability::PageCache
 }
 
 fn is_keyed_state(config: &TopicConfig) -> bool {

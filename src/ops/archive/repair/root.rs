@@ -69,7 +69,8 @@ impl RootRepair<'_> {
                 // The topic may have got partitions since.
                 let partitions_on_disk =
                     partition_dirs.get(&name).and_then(BTreeSet::last).map_or(0, |last| last + 1);
-                let mut config = entry.config.clone();
+                // A feature may have taken the topic over since, too.
+                let mut config = entry.config.clone().without_role();
                 config.partitions = partitions_on_disk.max(config.partitions);
                 catalog.topics.insert(name, CatalogEntry { config, ..entry });
                 is_changed = true;

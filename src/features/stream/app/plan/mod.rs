@@ -14,7 +14,7 @@ use crate::features::stream::serde::Stored;
 use crate::features::stream::state::SharedState;
 use crate::features::stream::task::Task;
 use crate::features::stream::windows::Windowed;
-use crate::topic::partitioner::partition_of;
+use crate::wall::partition_of;
 use crate::writing::TimestampType;
 use crate::{ErrorKind, Result, Store, Topic};
 use placement::{count_partitions, place, stored_states};

@@ -1,46 +1,25 @@
-//! What event stores, timers, encryption, state and worker pools may use of a topic besides its public methods.
-//!
-//! They reach neither a log nor the store's environment in another way; `tests/tidy.rs` checks that.
+//! A raw partition: what a feature may do with a log besides the public methods of a topic.
 
-#[cfg(feature = "events")]
-use std::{ops::Range, sync::LazyLock, thread::available_parallelism, time::Duration};
+use std::ops::Range;
+use std::time::Duration;
 
-use super::{Partition, Topic, TopicInner};
-use crate::base::config::{IsolationLevel, TopicConfig};
-use crate::base::error::Result;
-use crate::base::sync::Arc;
-use crate::base::time::Clock;
-use crate::base::types::Offset;
-use crate::format::record::Sealed;
-use crate::log::{Log, SharedRecord};
-#[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
-use crate::{base::error::ErrorKind, base::sync::Weak, disk::Storage};
-#[cfg(feature = "events")]
-use crate::{
-    base::failures::WarnOnce, base::sync::Task, base::sync::callback::Listener, base::time::ClockFreeze,
-    format::cipher::Prepared, log::ReadOptions, log::RecordRef, log::Records, log::key_index::KeyIndex,
-    log::still_has,
+use crate::base::config::IsolationLevel;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::sync::callback::Listener;
+use crate::base::sync::{Arc, Weak};
+use crate::base::types::{Compression, Offset};
+use crate::disk::Storage;
+use crate::format::cipher::Prepared;
+use crate::format::record::BatchBuilder;
+use crate::log::key_index::KeyRecords;
+use crate::log::{
+    Log, LogPosition, LogVersion, ReadOptions, RecordRef, Records, Removal, Replay, Replayable, SearchTerm,
+    SharedRecord, Step, Visible, still_has,
 };
-
-#[cfg(any(feature = "events", all(feature = "database", feature = "stream")))]
-pub(crate) use crate::log::record_sum;
-pub(crate) use crate::log::{
-    Handling, JobSource, LogPosition, LogVersion, Purpose, Removal, Replay, Replayable, Step, TruncationCount,
-};
-#[cfg(feature = "events")]
-pub(crate) use crate::log::{ReadAhead, SearchTerm, Visible};
+use crate::topic::growth::History;
+use crate::topic::{Partition, ReadOrigin, Record, Topic, TopicInner};
 
 impl Topic {
-    /// Returns a number that is the same for all handles of this topic, and for no other topic that has a handle.
-    pub(crate) fn identity(&self) -> usize {
-        Arc::as_ptr(&self.inner).addr()
-    }
-
-    /// Like [`Topic::config`], but without a copy.
-    pub(crate) fn settings(&self) -> Arc<TopicConfig> {
-        self.inner.config()
-    }
-
     /// Returns a partition whose reads include the records of open and aborted transactions. A replay must not stop
     /// before these, and an erasure must find them.
     pub(crate) fn raw_partition(&self, number: i32) -> Result<Partition> {
@@ -48,7 +27,7 @@ impl Topic {
     }
 
     /// Returns the history of the topic's growths.
-    pub(crate) fn history(&self) -> Result<Arc<super::growth::History>> {
+    pub(crate) fn history(&self) -> Result<Arc<History>> {
         self.inner.history()
     }
 
@@ -57,86 +36,19 @@ impl Topic {
         self.inner.follow_growth()
     }
 
-    pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
-        &self.inner.env.clock
-    }
-
     pub(crate) fn is_deleted(&self) -> bool {
         self.inner.is_deleted()
-    }
-
-    /// Returns an error in a process that was forked from the one that has opened the store.
-    pub(crate) fn check_process(&self) -> Result<()> {
-        self.inner.env.check_process()
-    }
-
-    #[cfg(any(feature = "encryption", feature = "events", feature = "stream"))]
-    pub(crate) fn is_read_only(&self) -> bool {
-        self.inner.env.is_read_only()
     }
 
     pub(crate) fn check_not_deleted(&self) -> Result<()> {
         self.inner.check_not_deleted()
     }
-
-    #[cfg(feature = "encryption")]
-    pub(crate) fn store_dir(&self) -> &std::path::Path {
-        &self.inner.env.root
-    }
-
-    /// Returns how many bytes the store can still take for the work on a backlog, if it has a limit.
-    pub(crate) fn free_bytes(&self) -> Option<u64> {
-        self.inner.env.capacity_for_backlog()
-    }
-
-    /// Returns an error unless the store can take these bytes and keep `1 / share` of its limit free. Retention may
-    /// free space first.
-    pub(crate) fn check_free_space(&self, bytes: u64, share: u64) -> Result<()> {
-        self.inner.env.admit_unclaimed(self.name(), bytes, share)
-    }
 }
 
-#[cfg(feature = "events")]
 impl Topic {
-    /// The warning that an aggregate of this event store cannot write its snapshots.
-    pub(crate) fn missing_save_warning(&self) -> &WarnOnce {
-        &self.inner.missing_save_warning
-    }
-
-    /// Returns an error if the store is read-only or closed.
-    pub(crate) fn check_writable_store(&self) -> Result<()> {
-        self.inner.env.check_writable()
-    }
-
     /// Refuses the topics that only the store itself writes to.
     pub(crate) fn check_user_topic(&self) -> Result<()> {
         self.inner.check_user_topic()
-    }
-
-    /// Keeps this thread from calling the user's clock, which must not run under a lock, until the guard is dropped.
-    pub(crate) fn freeze_clock(&self) -> ClockFreeze {
-        self.inner.env.freeze_clock()
-    }
-
-    /// Has a maintenance thread run the short `work` after `delay`. Returns false in a store without threads.
-    pub(crate) fn run_after(&self, delay: Duration, work: Arc<dyn Task>) -> bool {
-        self.inner.env.flush.timer.run_after(delay, work)
-    }
-
-    /// Queues short `work` for a thread of the store. Returns false if it has no such thread, or only one processor.
-    pub(crate) fn run_on_spare_core(&self, work: Arc<dyn Task>) -> bool {
-        static CORES: LazyLock<usize> = LazyLock::new(|| available_parallelism().map_or(1, usize::from));
-        *CORES > 1 && self.inner.env.pool.start(work)
-    }
-
-    /// See `Keyring::deletions`.
-    pub(crate) fn deleted_keys(&self) -> Result<Option<u64>> {
-        self.inner.env.keyring.deletions()
-    }
-
-    /// Returns a checksum of the keys that count as lost in this topic, which is 0 without such keys.
-    pub(crate) fn sum_of_lost_keys(&self) -> Result<u32> {
-        if self.settings().get_encrypted() { self.inner.env.keyring.sum_of_lost() } else { Ok(0) }
     }
 
     /// Waits until all records that are written are committed, without blocking the thread.
@@ -149,15 +61,16 @@ impl Topic {
 }
 
 impl Partition {
-    /// Returns a handle whose reads decrypt nothing, for a caller that needs only the keys of the records.
-    pub(crate) fn keys_only(&self) -> Partition {
-        let mut partition = self.clone();
-        partition.without_values = true;
-        partition
-    }
-
-    /// Returns the first record of a batch that is not compressed, as it would be read if it had this offset.
-    pub(crate) fn preview(&self, mut batch: Sealed, offset: Offset) -> Result<SharedRecord> {
+    /// Returns a record as it would be read if it were stored with this offset and this timestamp.
+    pub(crate) fn preview(
+        &self,
+        record: &Record<'_>,
+        offset: Offset,
+        timestamp_ms: i64,
+    ) -> Result<SharedRecord> {
+        let mut builder = BatchBuilder::new(record.value.map_or(0, <[u8]>::len));
+        builder.push(timestamp_ms, record.key, record.value, record.all_headers())?;
+        let mut batch = builder.seal(Compression::None, None, &mut Vec::new())?;
         batch.place(offset, 0);
         Ok(SharedRecord::unstored(&*self.log()?, &batch))
     }
@@ -168,13 +81,11 @@ impl Partition {
     }
 
     /// Returns the offset from which no compaction or erasure has removed a record.
-    #[cfg(any(feature = "events", all(feature = "database", feature = "stream")))]
     pub(crate) fn rewritten_to(&self) -> Result<Offset> {
         Ok(self.log()?.compaction.rewritten_to())
     }
 
     /// Makes the records below a position durable, so that their offsets cannot be reused after a power loss.
-    #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
     pub(crate) fn sync_below(&self, position: Offset) -> Result<()> {
         crate::log::sync_below(&self.log()?, position)
     }
@@ -182,19 +93,6 @@ impl Partition {
     /// Call it before reading records that are kept for later.
     pub(crate) fn version(&self) -> Result<LogVersion> {
         Ok(LogVersion::of(&*self.log()?))
-    }
-
-    /// Returns the argument for a later [`Partition::truncated_since`].
-    #[inline]
-    pub(crate) fn truncation_count(&self) -> TruncationCount {
-        self.topic().inner.env.truncations.count()
-    }
-
-    /// Returns the lowest offset from which recoveries have dropped records since `count` was taken.
-    #[inline]
-    pub(crate) fn truncated_since(&self, count: TruncationCount) -> Option<Offset> {
-        let topic = &self.topic().inner;
-        topic.env.truncations.since(count, topic.name.as_str(), self.number())
     }
 
     /// Returns the log as it is open now. Opens it if necessary.
@@ -208,14 +106,12 @@ impl Partition {
     }
 
     /// Removes the records at these ascending offsets for good. `call` is the name of the user's call.
-    #[cfg(any(feature = "encryption", feature = "events"))]
     pub(crate) fn erase(&self, call: &'static str, offsets: &[Offset]) -> Result<()> {
         self.log()?.compactor().erase(call, offsets)
     }
 
     /// Waits until all written records are committed. A search finds only committed records, but the others are in the
     /// files too.
-    #[cfg(any(feature = "events", feature = "stream"))]
     pub(crate) fn commit_written(&self) -> Result<()> {
         if self.topic().is_read_only() {
             return Ok(());
@@ -224,7 +120,6 @@ impl Partition {
     }
 
     /// Begins a new segment, unless the active one is empty.
-    #[cfg(any(feature = "events", feature = "stream"))]
     pub(crate) fn roll(&self) -> Result<()> {
         self.log()?.roll_active()
     }
@@ -235,7 +130,6 @@ impl Partition {
         self.log()?.check_keyring()
     }
 
-    #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
     pub(crate) fn directory(&self) -> Result<PartitionDirectory> {
         let topic = &self.topic().inner;
         let log = Arc::downgrade(&self.log()?);
@@ -244,7 +138,6 @@ impl Partition {
     }
 }
 
-#[cfg(feature = "events")]
 impl Partition {
     pub(crate) fn watch(&self) -> PartitionWatch {
         PartitionWatch { topic: Arc::clone(&self.topic().inner), partition: self.number() }
@@ -287,14 +180,12 @@ impl Partition {
 }
 
 /// A handle of a partition that does not keep the store open.
-#[cfg(feature = "events")]
 #[derive(Debug)]
 pub(crate) struct PartitionWatch {
     topic: Arc<TopicInner>,
     partition: i32,
 }
 
-#[cfg(feature = "events")]
 impl PartitionWatch {
     /// Returns `None` if the log is being opened, or was closed or deleted. This never waits.
     pub(crate) fn opened(&self) -> Option<OpenedPartition> {
@@ -302,25 +193,8 @@ impl PartitionWatch {
     }
 }
 
-/// The topic from which records were read ahead, and the state of their partition before that.
-#[derive(Clone, Debug)]
-pub(crate) struct ReadOrigin {
-    topic: Arc<TopicInner>,
-    version: LogVersion,
-}
-
 impl ReadOrigin {
-    pub(crate) fn new(topic: &Arc<TopicInner>, version: LogVersion) -> ReadOrigin {
-        ReadOrigin { topic: Arc::clone(topic), version }
-    }
-
-    /// See [`LogVersion::removal`].
-    pub(crate) fn removal(&self, partition: i32, offset: Offset) -> Result<Option<Removal>> {
-        self.version.removal(&*self.topic.log(partition)?, offset)
-    }
-
     /// Looks the log up once, for a reader that calls [`OpenedPartition::removal`] for each of many records.
-    #[cfg(feature = "stream")]
     pub(crate) fn opened(&self, partition: i32) -> Result<(OpenedPartition, LogVersion)> {
         Ok((OpenedPartition(self.topic.log(partition)?), self.version))
     }
@@ -332,7 +206,6 @@ pub(crate) struct OpenedPartition(Arc<Log>);
 
 impl OpenedPartition {
     /// In a read-only store, looks now for the segments that the writer has replaced.
-    #[cfg(feature = "events")]
     pub(crate) fn refresh_names(&self) -> Result<()> {
         self.0.follower().map_or(Ok(()), |follower| follower.check_not_replaced())
     }
@@ -350,7 +223,6 @@ impl OpenedPartition {
         self.0.is_in_use()
     }
 
-    #[cfg(feature = "events")]
     pub(crate) fn log_start(&self) -> Offset {
         self.0.log_start()
     }
@@ -363,7 +235,6 @@ impl OpenedPartition {
         self.0.log_end()
     }
 
-    #[cfg(feature = "events")]
     pub(crate) fn last_sync_time(&self) -> Duration {
         self.0.last_sync_time()
     }
@@ -374,14 +245,24 @@ impl OpenedPartition {
         version.removal(&self.0, offset)
     }
 
-    #[cfg(feature = "events")]
-    pub(crate) fn key_index(&self) -> KeyIndex<'_> {
-        self.0.key_index()
+    /// Searches the index for the records at these offsets, also those of open and aborted transactions.
+    pub(crate) fn search(&self, term: SearchTerm, offsets: Range<Offset>) -> Result<KeyRecords> {
+        self.0.key_index().find(term, offsets, Visible::All)
     }
 
-    #[cfg(feature = "events")]
-    pub(crate) fn compactor(&self) -> crate::log::compact::Compactor<'_> {
-        self.0.compactor()
+    /// Counts the entries of the index at these offsets, until there are `enough`.
+    pub(crate) fn count_matches(
+        &self,
+        term: &SearchTerm,
+        offsets: Range<Offset>,
+        enough: usize,
+    ) -> Result<usize> {
+        self.0.key_index().count(term, offsets, enough)
+    }
+
+    /// Returns the size of the closed segments.
+    pub(crate) fn closed_bytes(&self) -> u64 {
+        self.0.compactor().closed_bytes()
     }
 
     /// See [`Replay::read`].
@@ -390,14 +271,12 @@ impl OpenedPartition {
     }
 
     /// See [`Replay::catch_up`].
-    #[cfg(any(feature = "encryption", feature = "events"))]
     pub(crate) fn catch_up(&self, state: &mut impl Replayable) -> Result<bool> {
         Replay::catch_up(&self.0, state)
     }
 }
 
 /// The directory of a partition, for a file that a feature keeps there.
-#[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
 #[derive(Clone, Debug)]
 pub(crate) struct PartitionDirectory {
     pub(crate) storage: Arc<dyn Storage>,
@@ -405,7 +284,6 @@ pub(crate) struct PartitionDirectory {
     log: Weak<Log>,
 }
 
-#[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
 impl PartitionDirectory {
     /// Returns an error once the log is closed, because another process may own the directory by then.
     pub(crate) fn check_writable(&self) -> Result<()> {

@@ -6,8 +6,9 @@ use ring::aead;
 use unicode_normalization::UnicodeNormalization;
 use zeroize::Zeroizing;
 
-use super::{Key, random};
+use super::Key;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::random::random_bytes;
 
 const VERSION: u8 = 1;
 const SALT_AT: usize = 17;
@@ -17,9 +18,9 @@ const BYTES: usize = 81;
 
 /// The parameters of Argon2id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Cost {
-    pub(crate) memory_kib: u32,
-    pub(crate) passes: u32,
+pub(super) struct Cost {
+    pub(super) memory_kib: u32,
+    pub(super) passes: u32,
     lanes: u32,
 }
 
@@ -70,12 +71,12 @@ impl Cost {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Wrapped([u8; BYTES]);
+pub(super) struct Wrapped([u8; BYTES]);
 
 impl Wrapped {
     /// Encrypts `key` with `passphrase` and a new salt. `changes` is how often the passphrase has been changed.
-    pub(crate) fn new(key: &Key, passphrase: &str, cost: Cost, changes: u32) -> Result<Wrapped> {
-        let salt: [u8; KEY_AT - SALT_AT] = random()?;
+    pub(super) fn new(key: &Key, passphrase: &str, cost: Cost, changes: u32) -> Result<Wrapped> {
+        let salt: [u8; KEY_AT - SALT_AT] = random_bytes()?;
         let wrapping_key = cost.derive(passphrase, &salt)?;
         let numbers = [changes, cost.memory_kib, cost.passes, cost.lanes].map(u32::to_be_bytes);
         // Only byte 0 keeps the version. All others are overwritten below.
@@ -91,13 +92,13 @@ impl Wrapped {
     }
 
     /// Returns `None` if the bytes have another format, or parameters that are not allowed.
-    pub(crate) fn parse(bytes: &[u8]) -> Option<Wrapped> {
+    pub(super) fn parse(bytes: &[u8]) -> Option<Wrapped> {
         let wrapped = Wrapped(bytes.try_into().ok()?);
         let is_valid = wrapped.0[0] == VERSION && wrapped.cost().params().is_some();
         is_valid.then_some(wrapped)
     }
 
-    pub(crate) fn bytes(&self) -> &[u8] {
+    pub(super) fn bytes(&self) -> &[u8] {
         &self.0
     }
 
@@ -106,7 +107,7 @@ impl Wrapped {
         u32::from_be_bytes(self.0[1..SALT_AT].as_chunks().0[index])
     }
 
-    pub(crate) fn changes(&self) -> u32 {
+    pub(super) fn changes(&self) -> u32 {
         self.number(0)
     }
 
@@ -115,7 +116,7 @@ impl Wrapped {
     }
 
     /// Decrypts the key. Returns `None` if the passphrase is wrong.
-    pub(crate) fn open(&self, passphrase: &str) -> Result<Option<Key>> {
+    pub(super) fn open(&self, passphrase: &str) -> Result<Option<Key>> {
         let (head, sealed) = self.0.split_at(KEY_AT);
         let wrapping_key = self.cost().derive(passphrase, &head[SALT_AT..])?;
         let mut bytes = Zeroizing::new(sealed.to_vec());

@@ -8,70 +8,36 @@
 //! - Nothing is committed before the subscription has read its position from the group.
 //! - While the outcome of a transaction is in doubt, no event is returned and no position is stored.
 
+mod awaited;
+mod progress;
+
+pub use awaited::AsyncSubscription;
+pub use progress::Progress;
 use std::collections::VecDeque;
 use std::fmt;
-use std::future::poll_fn;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use super::append::first_after;
-use super::erase::ErasureWatch;
+use super::erasures::ErasureWatch;
 use super::feeds::Feed;
 use super::selector::Selector;
+use super::sparse::{SPARSE_RATIO, search_candidates};
 use super::{Bookmark, Events, EventsInner, Query, RecordedEvent};
-use crate::base::sync::{Arc, Condvar, Mutex, Process};
-use crate::client::group::OFFSETS_TOPIC;
+use crate::base::sync::Process;
 use crate::reading::Waker;
+use crate::wall::{DrivenConsumer, Polled, Truncation};
 use crate::{
     AutoOffsetReset, Consumer, ConsumerConfig, Error, ErrorKind, Offset, Producer, ProducerConfig, Records,
     Result, TopicPartition, Transaction,
 };
+use progress::ProgressGuard;
 
 /// How often the position is stored while the events of one poll are handled.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After this many consecutive events, an async subscription yields to the other tasks of its thread.
-const EVENTS_PER_YIELD: u32 = 32;
-
-/// The index is used if the backlog has more positions than this, and fewer than one in [`SPARSE_RATIO`] of the polled
-/// records match the query.
-const MIN_INDEXED_BACKLOG: Offset = 128;
-pub(super) const SPARSE_RATIO: usize = 16;
-
 /// How many bytes a feed fetches while few records match. It sleeps through the events of others, and so wakes up with
 /// a backlog that the index passes faster.
 const SPARSE_FETCH_BYTES: usize = 8 * 1024;
-
-/// How many events are taken from the index after one poll, and how many bytes: as many as the poll has.
-const SEARCHED_EVENTS: usize = 256;
-const SEARCHED_BYTES: usize = 1 << 20;
-
-/// If the backlog from `from` on is large, takes the next events that match `query` from the index. Returns them with
-/// the end of the searched range.
-pub(super) fn search_candidates(
-    events: &Events,
-    selector: &Selector,
-    from: Offset,
-) -> Result<Option<(Vec<RecordedEvent>, Offset)>> {
-    let end = events.inner.partition.try_high_watermark()?;
-    if end - from <= MIN_INDEXED_BACKLOG || !events.is_indexed(selector.candidates()) {
-        return Ok(None);
-    }
-    let mut candidates = Vec::new();
-    let mut bytes = 0;
-    for event in events.read_candidates(selector, from..end)? {
-        // The events are far apart, so each would keep another batch in memory.
-        let event = event?.detached();
-        let next = event.position() + 1;
-        bytes += event.record.encoded().len();
-        candidates.push(event);
-        if candidates.len() == SEARCHED_EVENTS || bytes >= SEARCHED_BYTES {
-            return Ok(Some((candidates, next)));
-        }
-    }
-    Ok(Some((candidates, end)))
-}
 
 /// A catch-up subscription. It follows the events that match a query: first those that exist, then new ones as they are
 /// committed. Created by [`Events::subscribe`] and [`Events::follow`].
@@ -88,7 +54,7 @@ pub struct Subscription {
     events: Events,
     selector: Selector,
     progress: ProgressGuard,
-    consumer: Consumer,
+    consumer: DrivenConsumer,
     /// `None` if each append wakes the consumer.
     feed: Option<Feed>,
     /// The group that keeps the position.
@@ -278,13 +244,8 @@ impl Events {
 }
 
 impl Subscription {
-    fn new(
-        events: &Events,
-        query: Query,
-        mut consumer: Consumer,
-        name: Option<String>,
-    ) -> Result<Subscription> {
-        consumer.watch_truncations();
+    fn new(events: &Events, query: Query, consumer: Consumer, name: Option<String>) -> Result<Subscription> {
+        let consumer = DrivenConsumer::new(consumer);
         let EventsInner { feeds, partition, topic, .. } = &*events.inner;
         // A group's position must move past the events of others too. A read-only store learns nothing from appends.
         let feed = if name.is_none() && !topic.is_read_only() {
@@ -338,12 +299,10 @@ impl Subscription {
         let mut poll_timeout = Duration::ZERO;
         while self.ready.is_empty() {
             self.store_position()?;
-            let records = match self.consumer.poll(poll_timeout) {
+            let has_records = match self.consumer.poll(poll_timeout) {
                 Err(error) if matches!(error.kind(), ErrorKind::Woken) => break,
-                records => records?,
+                polled => self.take_polled(polled?)?,
             };
-            let has_records = !records.is_empty();
-            self.buffer_matching(records)?;
             poll_timeout =
                 deadline.map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()));
             if !has_records && poll_timeout.is_zero() {
@@ -462,26 +421,6 @@ impl Subscription {
         self.producer.insert(producer).begin()
     }
 
-    /// Returns the subscription in the form that async code awaits.
-    ///
-    /// ```
-    /// # use logstead::events::{Event, Events};
-    /// # use logstead::Store;
-    /// use logstead::events::Query;
-    ///
-    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
-    /// # events.append("order-1", 0, [Event::new("placed", "2 apples")])?;
-    /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
-    /// let mut subscription = events.subscribe("emails", Query::all())?.into_async();
-    /// assert_eq!(subscription.next().await.unwrap()?.kind(), "placed");
-    /// # Ok::<(), logstead::Error>(())
-    /// # })?;
-    /// # Ok::<(), logstead::Error>(())
-    /// ```
-    pub fn into_async(self) -> AsyncSubscription {
-        AsyncSubscription { inner: self, consecutive_events: 0, committing: None }
-    }
-
     /// Prepares for returning the next event: resolves a transaction in doubt, discards outdated buffered events, marks
     /// the previous event as handled, and stores the position if that is due.
     fn begin_next(&mut self) -> Result<()> {
@@ -492,11 +431,10 @@ impl Subscription {
             self.read_to = None;
             self.must_seek = false;
         }
-        if self.forget_dropped()
-            && let Some(read_to) = self.read_to
-        {
+        if let Some(truncation) = self.consumer.new_truncation() {
+            self.forget_dropped(&truncation);
             // A search in the index may have moved the consumer during the recovery.
-            self.consumer.seek(self.events.name(), 0, read_to)?;
+            self.read_to.map_or(Ok(()), |read_to| self.consumer.seek(self.events.name(), 0, read_to))?;
         }
         self.discard_outdated()?;
         self.mark_handled();
@@ -504,17 +442,30 @@ impl Subscription {
         if is_due { self.store_position() } else { Ok(()) }
     }
 
-    /// Forgets the events and positions that a recovery has dropped. Returns whether the event store was truncated.
-    fn forget_dropped(&mut self) -> bool {
-        let Some(truncations) = self.consumer.new_truncations() else { return false };
-        self.consumer.acknowledge(&truncations);
-        let Some(&(_, end)) = truncations.ends.first() else { return false };
-        self.ready.retain(|event| event.position() < end);
-        for position in [&mut self.read_to, &mut self.handled, &mut self.committed] {
-            *position = position.map(|position| position.min(end));
+    /// Takes the result of a poll, and returns whether the next poll can have more at once.
+    fn take_polled(&mut self, polled: Polled) -> Result<bool> {
+        match polled {
+            Polled::Records(records) => {
+                let has_records = !records.is_empty();
+                self.buffer_matching(records).map(|()| has_records)
+            }
+            Polled::Truncated(truncation) => {
+                self.forget_dropped(&truncation);
+                Ok(true)
+            }
         }
-        self.progress.0.move_back_to(end);
-        true
+    }
+
+    /// Forgets the events and the positions that a recovery has dropped.
+    fn forget_dropped(&mut self, truncation: &Truncation) {
+        self.consumer.acknowledge(truncation);
+        for &(_, end) in &truncation.ends {
+            self.ready.retain(|event| event.position() < end);
+            for position in [&mut self.read_to, &mut self.handled, &mut self.committed] {
+                *position = position.map(|position| position.min(end));
+            }
+            self.progress.0.move_back_to(end);
+        }
     }
 
     /// Discards the events that were read ahead, if some of them may since have been erased or have lost their
@@ -546,7 +497,6 @@ impl Subscription {
         // Fail if the topic was deleted. The group would continue with a new topic of the same name, whose positions
         // restart.
         self.events.inner.topic.check_not_deleted()?;
-        self.forget_dropped();
         // An event store has only partition 0.
         let read_to = self.consumer.position(self.events.name(), 0).ok();
         // The selector picks up newly registered event types. It fails if one of them matches an event that was already
@@ -604,31 +554,6 @@ impl Subscription {
             self.ready.extend(candidates.into_iter().filter_map(|event| event.chosen(&self.selector)));
         }
         Ok(())
-    }
-
-    /// Returns the next event. If there is none yet, returns `None`, and the task is woken when there may be one.
-    fn poll_event(&mut self, cx: &mut Context<'_>) -> Result<Option<RecordedEvent>> {
-        self.begin_next()?;
-        if self.is_woken() {
-            return Err(ErrorKind::Woken.into());
-        }
-        if self.ready.is_empty() {
-            self.store_position()?;
-            let records = match self.consumer.poll_ready(cx) {
-                Poll::Ready(records) => records?,
-                Poll::Pending => Records::default(),
-            };
-            let has_records = !records.is_empty();
-            self.buffer_matching(records)?;
-            if self.ready.is_empty() && !has_records {
-                // `buffer_matching` may have advanced the position. Store it before the task sleeps.
-                self.store_position()?;
-            } else if self.ready.is_empty() {
-                // No polled record has matched. Yield to other tasks, and poll again at once.
-                cx.waker().wake_by_ref();
-            }
-        }
-        Ok(self.ready.pop_front())
     }
 
     /// Stores that all events that were returned are handled, including the last one. After this, not even a power loss
@@ -741,246 +666,5 @@ impl fmt::Debug for Subscription {
             .field("query", self.selector.query())
             .field("handled", &self.handled)
             .finish()
-    }
-}
-
-/// A [`Subscription`] for a task of any async runtime, created by [`Subscription::into_async`]. It needs no thread,
-/// and lets other tasks run while it works through a backlog. With the feature `futures` it is a
-/// `futures_core::Stream`.
-///
-/// A subscription with a name blocks its thread for a sync when it begins, takes over from another one, or stores the
-/// first position of the store.
-///
-/// ```
-/// use logstead::events::{Events, Query};
-///
-/// async fn print_orders(events: &Events) -> logstead::Result<()> {
-///     let mut feed = events.follow(Query::stream_prefix("order-"), None)?.into_async();
-///     while let Some(event) = feed.next().await {
-///         println!("{}", event?.kind());
-///     }
-///     Ok(())
-/// }
-/// ```
-pub struct AsyncSubscription {
-    inner: Subscription,
-    /// How many events were returned since the task last had to wait.
-    consecutive_events: u32,
-    /// A transaction commit in flight, and the number of its events. It continues if the caller's future is dropped, so
-    /// the next call must wait for it.
-    committing: Option<(Commit, usize)>,
-}
-
-type Commit = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
-
-impl fmt::Debug for AsyncSubscription {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("AsyncSubscription").field(&self.inner).finish()
-    }
-}
-
-impl AsyncSubscription {
-    /// Waits for the next event, and marks the previous one as handled. Returns `None` if the [`Waker`] was used or the
-    /// store is closed. Dropping the future loses no event.
-    ///
-    /// # Errors
-    /// Returns the errors of [`Subscription::next_within`]. The next call tries again.
-    pub async fn next(&mut self) -> Option<Result<RecordedEvent>> {
-        poll_fn(|cx| self.poll_event(cx)).await
-    }
-
-    /// Finishes a commit in flight, and then polls for the next event. Yields after [`EVENTS_PER_YIELD`] consecutive
-    /// events.
-    fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<RecordedEvent>>> {
-        let commit_result = ready!(self.poll_commit(cx));
-        if self.consecutive_events == EVENTS_PER_YIELD && commit_result.is_ok() {
-            self.consecutive_events = 0;
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        match commit_result.and_then(|()| self.inner.poll_event(cx)) {
-            // No event yet. The inner call has arranged for the task to be woken.
-            Ok(None) => {
-                self.consecutive_events = 0;
-                Poll::Pending
-            }
-            Err(error) if matches!(error.kind(), ErrorKind::Woken | ErrorKind::Closed) => Poll::Ready(None),
-            next => {
-                self.consecutive_events = (self.consecutive_events + 1).min(EVENTS_PER_YIELD);
-                Poll::Ready(next.transpose())
-            }
-        }
-    }
-
-    /// Completes the commit of a transaction, if one has begun.
-    fn poll_commit(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
-        let Some((commit, count)) = &mut self.committing else { return Poll::Ready(Ok(())) };
-        let committed = ready!(commit.as_mut().poll(cx));
-        let count = *count;
-        self.committing = None;
-        Poll::Ready(committed.map(|()| self.inner.end_transaction(count)))
-    }
-
-    /// Waits for the next event, and handles it like [`Subscription::next_transactional`]. Returns `false` if the
-    /// [`Waker`] was used or the store is closed.
-    ///
-    /// If the future is dropped after `handler` has returned, the commit continues, and the next call waits for it.
-    ///
-    /// # Errors
-    /// Returns the errors of [`Subscription::next_transactional`].
-    pub async fn next_transactional<E: From<Error>>(
-        &mut self,
-        handler: impl FnOnce(&RecordedEvent, &Transaction) -> Result<(), E>,
-    ) -> Result<bool, E> {
-        let handled = self.next_batch_transactional(1, |events, txn| handler(&events[0], txn)).await;
-        handled.map(|count| count > 0)
-    }
-
-    /// Like [`AsyncSubscription::next_transactional`], with up to `max` events in one transaction. Returns their
-    /// number. If the future is dropped, they take effect together or come again.
-    ///
-    /// # Errors
-    /// Returns the errors of [`Subscription::next_batch_transactional`].
-    pub async fn next_batch_transactional<E: From<Error>>(
-        &mut self,
-        max: usize,
-        handler: impl FnOnce(&[RecordedEvent], &Transaction) -> Result<(), E>,
-    ) -> Result<usize, E> {
-        self.inner.check_named()?;
-        let Some(first) = self.next().await.transpose()? else { return Ok(0) };
-        let (txn, count) = self.inner.fill_transaction(first, max, handler)?;
-        self.committing = Some((Box::pin(txn.commit_async()), count));
-        poll_fn(|cx| self.poll_commit(cx)).await?;
-        Ok(count)
-    }
-
-    /// Stores the position like [`Subscription::commit`]. If the future is dropped after its first poll, the position
-    /// is stored nevertheless.
-    ///
-    /// # Errors
-    /// Returns the errors of [`Subscription::commit`].
-    pub async fn commit(&mut self) -> Result<()> {
-        poll_fn(|cx| self.poll_commit(cx)).await?;
-        let subscription = &mut self.inner;
-        subscription.mark_handled();
-        if subscription.name.is_none() {
-            return Ok(());
-        }
-        let Some(handled) = subscription.handled else { return Ok(()) };
-        subscription.consumer.commit_offsets_async([(subscription.events.name(), 0, handled)])?;
-        subscription.committed = Some(handled);
-        // The offset was written without a sync. Wait until the offsets topic has committed it.
-        subscription.events.inner.store.topic(OFFSETS_TOPIC)?.all_committed().await
-    }
-
-    /// Returns a handle that tells other threads which events were handled.
-    pub fn progress(&self) -> Progress {
-        self.inner.progress()
-    }
-
-    /// Returns a handle with which another task or thread ends the current wait, or the next one.
-    pub fn waker(&self) -> Waker {
-        self.inner.waker()
-    }
-}
-
-/// Each poll marks the event before it as handled. Combinators such as `for_each_concurrent`, `buffered` and
-/// `ready_chunks` poll while they still work on earlier events, which a subscription with a name then does not return
-/// again after a crash. With them, use [`Events::follow_from`] and store the position yourself.
-#[cfg(feature = "futures")]
-impl futures_core::Stream for AsyncSubscription {
-    type Item = Result<RecordedEvent>;
-
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.get_mut().poll_event(cx)
-    }
-}
-
-/// Reports how far a [`Subscription`] has handled its events. Cheap to clone, and usable from any thread.
-///
-/// ```
-/// use std::time::Duration;
-/// use logstead::Store;
-/// use logstead::events::{Event, Events, Query};
-///
-/// let events = Events::open(&Store::in_memory()?, "shop")?;
-/// let mut view = events.subscribe("orders", Query::all())?;
-/// let seen = view.progress();
-/// let stop = view.waker();
-/// let thread = std::thread::spawn(move || view.by_ref().map(Result::unwrap).count());
-///
-/// // A request that must find its own order in the view.
-/// let placed = events.append("order-1", 0, [Event::new("placed", "2 apples")])?;
-/// assert!(seen.wait_for(placed.end - 1, Duration::from_secs(10))?);
-/// stop.wake();
-/// assert_eq!(thread.join().unwrap(), 1);
-/// # Ok::<(), logstead::Error>(())
-/// ```
-#[derive(Clone, Debug, Default)]
-pub struct Progress(Arc<ProgressInner>);
-
-#[derive(Debug, Default)]
-struct ProgressInner {
-    state: Mutex<ProgressState>,
-    moved: Condvar,
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-struct ProgressState {
-    /// Everything before this position is handled.
-    handled: Offset,
-    has_ended: bool,
-}
-
-impl Progress {
-    /// Returns the position up to which all events are handled, or `None` if there is none.
-    pub fn position(&self) -> Option<Offset> {
-        self.0.state.lock().handled.checked_sub(1).filter(|position| *position >= 0)
-    }
-
-    /// Waits until the subscription has handled all matching events up to this position. Returns `false` if that takes
-    /// longer than `timeout`.
-    ///
-    /// # Errors
-    /// Returns [`ErrorKind::Closed`] if the subscription was dropped before.
-    pub fn wait_for(&self, position: Offset, timeout: Duration) -> Result<bool> {
-        let deadline = Instant::now().checked_add(timeout);
-        let mut state = self.0.state.lock();
-        while state.handled <= position {
-            if state.has_ended {
-                return Err(ErrorKind::Closed.into());
-            }
-            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                return Ok(false);
-            }
-            self.0.moved.wait_until(&mut state, deadline);
-        }
-        Ok(true)
-    }
-
-    fn advance_to(&self, handled: Offset) {
-        let mut state = self.0.state.lock();
-        if handled > state.handled {
-            state.handled = handled;
-            self.0.moved.notify_all();
-        }
-    }
-
-    fn move_back_to(&self, end: Offset) {
-        let mut state = self.0.state.lock();
-        state.handled = state.handled.min(end);
-    }
-}
-
-/// Wakes the waiters of a [`Progress`] when its subscription is dropped, even if storing the position panics.
-struct ProgressGuard(Progress, Process);
-
-impl Drop for ProgressGuard {
-    fn drop(&mut self) {
-        let ProgressGuard(Progress(inner), process) = self;
-        if process.is_current() {
-            inner.state.lock().has_ended = true;
-            inner.moved.notify_all();
-        }
     }
 }
