@@ -6,7 +6,6 @@ use std::fmt;
 use super::fault::StepResult;
 use super::graph::{Graph, Source, StepKind, Topology};
 use super::ids::{StepId, TopicId};
-use super::semantics::Semantics;
 use super::task::{MemorySlot, Task};
 use crate::{ErrorKind, Result};
 
@@ -72,15 +71,6 @@ impl Builder {
     #[must_use]
     pub fn pass_headers(self) -> Self {
         self.graph().passes_headers = true;
-        self
-    }
-
-    /// Makes the steps that are added afterwards give the results of Kafka Streams, even where these are wrong. It
-    /// exists only for the comparison with Kafka Streams.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_kafkas_faults(self) -> Self {
-        self.graph().semantics = Semantics::Kafka;
         self
     }
 

@@ -142,14 +142,12 @@ pub(super) struct Fold<K: Data, V, R> {
     pub(super) method: Method,
     /// Returns the new result. A missing result means that the group has none.
     pub(super) add: Box<Add<K, V, R>>,
-    /// Returns the result of no records. Kafka Streams sends it as the old value of a new row.
-    pub(super) first: Box<dyn Fn() -> Option<R> + Send + Sync>,
 }
 
 impl<K: Data, V: 'static> Fold<K, V, u64> {
     pub(super) fn count() -> Self {
         let add = |_: &K::Inner, _: &V, count: Option<u64>| Ok(Some(count.unwrap_or(0) + 1));
-        Fold { method: Method::Count, add: Box::new(add), first: Box::new(|| Some(0)) }
+        Fold { method: Method::Count, add: Box::new(add) }
     }
 }
 
@@ -167,7 +165,7 @@ impl<K: Data, V: Data> Fold<K, V, V::Inner> {
             Some(result) => Ok(reduce(data(Some(result))?, value).into_inner()),
             None => stored(value.inner().map(copy).transpose()),
         };
-        Fold { method: Method::Reduce, add: Box::new(add), first: Box::new(|| None) }
+        Fold { method: Method::Reduce, add: Box::new(add) }
     }
 }
 
@@ -178,12 +176,11 @@ impl<K: Data, V: 'static, R: Stored> Fold<K, V, R> {
         init: Arc<dyn Fn() -> A + Send + Sync>,
         add: impl Fn(&K::Inner, &V, A) -> A + Send + Sync + 'static,
     ) -> Self {
-        let first = Arc::clone(&init);
         let add = move |key: &K::Inner, value: &V, result: Option<R>| {
             let result = if result.is_some() { data(result)? } else { init() };
             Ok(add(key, value, result).into_inner())
         };
-        Fold { method: Method::Aggregate, add: Box::new(add), first: Box::new(move || first().into_inner()) }
+        Fold { method: Method::Aggregate, add: Box::new(add) }
     }
 }
 
@@ -254,7 +251,6 @@ impl<'b, K: Data, V: 'static> GroupedStream<'b, K, V> {
         let rows = node.keep_rows(app, step);
         app.graph().states[rows.state().0].method = fold.method.name().to_owned();
         let results = Arc::clone(&node);
-        let semantics = app.graph().semantics;
         let has_value = self.has_value;
         self.stream.out.add(Box::new(move |task, key, value, time| {
             // Records without a key or without a value are left out.
@@ -262,14 +258,7 @@ impl<'b, K: Data, V: 'static> GroupedStream<'b, K, V> {
             let before = rows.get(task, key)?;
             let time = before.as_ref().map_or(time, |(_, row_time)| time.max(*row_time));
             // The row is read again for the old value, because `fold.add` consumes `before`.
-            let old = match &before {
-                _ if !results.sends_old() => None,
-                Some(_) => rows.value(task, key)?,
-                // A new row has no old value. But if the application imitates Kafka Streams, the next arm sends the
-                // initial value of the aggregation in its place.
-                None if semantics.has_exact_old_values() => None,
-                None => (fold.first)(),
-            };
+            let old = if results.sends_old() && before.is_some() { rows.value(task, key)? } else { None };
             let new = (fold.add)(key, value, before.map(|(result, _)| result))?;
             rows.put(task, key, &new, time)?;
             results.send(task, key, &new, &old, time)

@@ -122,7 +122,6 @@ mod pair;
 mod paired_join;
 mod partial_counts;
 mod processor;
-mod semantics;
 mod serde;
 mod session;
 mod sliding;

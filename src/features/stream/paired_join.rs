@@ -52,10 +52,6 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
     /// Call it after `getter` of both tables, which can add states.
     pub(super) fn needs_pairs<B>(&self, other: &Table<'b, K, B>) -> bool {
         let graph = self.app.graph();
-        // An application that imitates Kafka Streams never stores pairs.
-        if !graph.semantics.stores_pairs() {
-            return false;
-        }
         // Pairs are needed if both tables have windows, if one holds the results of its windows back until they close,
         // or if one record can change the rows of both.
         let both_have_windows = self.windows.is_some() && other.windows.is_some();

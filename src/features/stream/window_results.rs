@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::fault::StepResult;
 use super::grouped::Fold;
-use super::semantics::Semantics;
 use super::serde::{Data, Serde, Stored, copied};
 use super::state::{Span, Spans, WindowRows};
 use super::table::TableNode;
@@ -37,27 +36,10 @@ where
     pub(super) fold: Fold<K, V, R>,
     pub(super) size: i64,
     pub(super) on_close: bool,
-    pub(super) semantics: Semantics,
 }
 
 /// The start, the key, the result and the timestamp of each window that has closed.
 pub(super) type Closed<K, R> = Vec<(i64, K, R, i64)>;
-
-/// Calls `add`, which adds a record to windows, and `close`, which collects the closed windows, and returns the result
-/// of `close`. With the semantics of Kafka Streams, `add` runs first. With the corrected semantics `close` runs first,
-/// because the write of the record can make the closed windows expire.
-pub(super) fn add_and_close<T>(
-    task: &mut Task,
-    semantics: Semantics,
-    add: impl FnOnce(&mut Task) -> StepResult,
-    close: impl FnOnce(&mut Task) -> StepResult<T>,
-) -> StepResult<T> {
-    if !semantics.closes_first() {
-        return add(task).and_then(|()| close(task));
-    }
-    let closed = close(task)?;
-    add(task).map(|()| closed)
-}
 
 impl<K: Data, V: 'static, R: Stored> Results<K, V, R>
 where
@@ -80,15 +62,8 @@ where
     ) -> StepResult {
         let time = before.as_ref().map_or(time, |(_, row_time)| time.max(*row_time));
         let needs_old = !self.on_close && self.node.sends_old();
-        let has_no_old = is_new && self.semantics.has_exact_old_values();
-        let old = if !needs_old || has_no_old {
-            None
-        } else if let Some((result, _)) = &before {
-            Some(copied(result)?)
-        } else {
-            // Kafka Streams sends the initial value of the aggregation as the old value of a new window.
-            (self.fold.first)()
-        };
+        let old =
+            before.as_ref().filter(|_| needs_old && !is_new).map(|(result, _)| copied(result)).transpose()?;
         let new = (self.fold.add)(key, value, before.map(|(result, _)| result))?;
         rows.put_window(task, key, start, &new, time)?;
         if self.on_close || self.node.out.is_end() {

@@ -89,7 +89,7 @@ pub(crate) fn answer(run: &Json) -> Outcome<Json> {
     Ok(answer)
 }
 
-/// Compares an answer with that of Kafka's test driver.
+/// Compares an answer with that of the test driver.
 pub(crate) fn is_same(answer: &Json, expected: &Json) -> bool {
     let mut output = expected["output"].as_array().cloned().unwrap_or_default();
     output.sort_by_key(|result| (result["at"].as_u64(), result["to"].as_str().map(str::to_owned)));
