@@ -69,8 +69,7 @@ impl RootRepair<'_> {
                 // The topic may have got partitions since.
                 let partitions_on_disk =
                     partition_dirs.get(&name).and_then(BTreeSet::last).map_or(0, |last| last + 1);
-                // A feature may have taken the topic over since, too.
-                let mut config = entry.config.clone().without_role();
+                let mut config = entry.config.clone();
                 config.partitions = partitions_on_disk.max(config.partitions);
                 catalog.topics.insert(name, CatalogEntry { config, ..entry });
                 is_changed = true;
