@@ -1,4 +1,4 @@
-//! What the open of a store has found and mended.
+//! Reports the damage that was found and repaired while the store was opened.
 
 use std::fmt;
 use std::path::PathBuf;

@@ -10,15 +10,18 @@ pub(crate) const ENCRYPTED: &str = "logstead.encrypted";
 pub(crate) const APPEND_ONLY: &str = "logstead.append.only";
 
 /// The settings of a topic, by their names.
-pub(crate) struct Settings(TopicConfig, Vec<(&'static str, String)>);
+pub(crate) struct Settings {
+    properties: Vec<(&'static str, String)>,
+    is_event_store: bool,
+}
 
 impl Settings {
     pub(crate) fn of(config: &TopicConfig) -> Settings {
-        Settings(config.clone(), config.properties())
+        Settings { properties: config.properties(), is_event_store: inspect::is_event_store(config) }
     }
 
     pub(crate) fn text(&self, name: &str) -> &str {
-        self.1.iter().find(|(known, _)| *known == name).map_or("", |(_, value)| value)
+        self.properties.iter().find(|(known, _)| *known == name).map_or("", |(_, value)| value)
     }
 
     pub(crate) fn is_on(&self, name: &str) -> bool {
@@ -31,7 +34,7 @@ impl Settings {
     }
 
     pub(crate) fn is_event_store(&self) -> bool {
-        inspect::is_event_store(&self.0)
+        self.is_event_store
     }
 }
 

@@ -35,7 +35,7 @@ pub(crate) enum Polled {
     Truncated(Truncation),
 }
 
-/// What recoveries have dropped since the owner's last acknowledgement.
+/// Lists the partitions that recoveries have truncated since the owner last called `acknowledge`.
 pub(crate) struct Truncation {
     /// The partitions that were truncated while they were assigned, each with the first offset that was dropped.
     pub(crate) ends: Vec<(TopicPartition, Offset)>,
@@ -61,7 +61,10 @@ impl DrivenConsumer {
     }
 
     fn poll_by(&mut self, poll: impl FnOnce(&mut Consumer) -> Result<Records>) -> Result<Polled> {
-        let polled = self.deferred.take().map_or_else(|| poll(&mut self.consumer), Err);
+        let polled = match self.deferred.take() {
+            Some(error) => Err(error),
+            None => poll(&mut self.consumer),
+        };
         let Some(truncation) = self.new_truncation() else { return polled.map(Polled::Records) };
         match polled {
             Ok(records) => self.put_back(&records),

@@ -191,7 +191,7 @@ impl Consumer {
     }
 }
 
-/// What a pass over the partitions has found.
+/// The result of one pass over the assigned partitions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Gathered {
     /// Nothing was read, because the store is a checkpoint that is being refreshed.

@@ -345,7 +345,7 @@ enum Caller<'t> {
     Task(&'t task::Waker),
 }
 
-/// What a poll does after a step.
+/// Tells the poll loop whether to take another step, return, or park its task.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PollAction {
     Step,

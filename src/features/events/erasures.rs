@@ -1,4 +1,4 @@
-//! What readers and writers of an event store learn about its erasures.
+//! Counts the erasures of an event store, so that readers and writers notice when their cached data is outdated.
 
 use super::Events;
 use super::holds::Holds;

@@ -62,8 +62,10 @@ where
     ) -> StepResult {
         let time = before.as_ref().map_or(time, |(_, row_time)| time.max(*row_time));
         let needs_old = !self.on_close && self.node.sends_old();
-        let old =
-            before.as_ref().filter(|_| needs_old && !is_new).map(|(result, _)| copied(result)).transpose()?;
+        let old = match &before {
+            Some((result, _)) if needs_old && !is_new => Some(copied(result)?),
+            _ => None,
+        };
         let new = (self.fold.add)(key, value, before.map(|(result, _)| result))?;
         rows.put_window(task, key, start, &new, time)?;
         if self.on_close || self.node.out.is_end() {

@@ -7,7 +7,7 @@ const LISTED: &str = include_str!("differences.txt");
 /// The seeds of the random runs that the list covers. The name of such a run begins with its seed.
 const LISTED_SEEDS: [u64; 2] = [1, 2026];
 
-/// What an answer is, beside that of Kafka Streams.
+/// The result of comparing our answer with that of Kafka Streams.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Verdict {
     Same,

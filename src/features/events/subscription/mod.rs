@@ -434,7 +434,9 @@ impl Subscription {
         if let Some(truncation) = self.consumer.new_truncation() {
             self.forget_dropped(&truncation);
             // A search in the index may have moved the consumer during the recovery.
-            self.read_to.map_or(Ok(()), |read_to| self.consumer.seek(self.events.name(), 0, read_to))?;
+            if let Some(read_to) = self.read_to {
+                self.consumer.seek(self.events.name(), 0, read_to)?;
+            }
         }
         self.discard_outdated()?;
         self.mark_handled();

@@ -55,7 +55,8 @@ impl Intents {
                 let origin = Origin { topic: topic.clone(), partition, offset, timestamp_ms };
                 copies.push((origin.hash_with(""), self.index_of(passing)));
             }
-            let (end, sequence) = (number(entry, "end")?, number(entry, "sequence"));
+            let end = number(entry, "end")?;
+            let sequence = number(entry, "sequence");
             self.intent = Some(Intent { topic, partition, copies, end, sequence });
         }
         Some(())
