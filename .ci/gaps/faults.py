@@ -11,15 +11,17 @@ LOGS = """
     client disk/atomic.rs format/segment
     log/append log/compact log/flush log/journal log/producers log/read log/recovery log/retention
     features/events/aggregate.rs features/events/append.rs features/events/commit.rs features/events/heads.rs
-    features/events/subscription.rs features/events/view
+    features/events/subscription features/events/view
 """.split()
 STORE = """
-    store/open.rs store/journal.rs store/dirs.rs store/meta.rs store/stop_mark.rs store/topics.rs store/partitions.rs topic
+    store/open.rs store/startup.rs store/journal.rs store/dirs.rs store/meta.rs store/stop_mark.rs store/topics.rs
+    store/partitions.rs topic
     store/checkpoint store/closed.rs store/archivers ops/archive features/timers
     features/encryption format/cipher log/encrypted store/key_rotation.rs
 """.split()
 POOLS = ["features/pool", "features/handlers", "features/events/process"]
-PARTS = {"logs": LOGS, "store": STORE, "pools": POOLS}
+STREAMS = ["features/stream", "ops/inbox", "store/inbox.rs"]
+PARTS = {"logs": LOGS, "store": STORE, "pools": POOLS, "streams": STREAMS}
 # The functions that sync and return `Result<()>`.
 SYNCS = """
     sync sync_aborted sync_above sync_all sync_below sync_changes sync_data sync_dir sync_for_reuse sync_index
@@ -143,7 +145,7 @@ def files_of(part):
 
 def find_all():
     faults = []
-    for file in files_of(LOGS + STORE + POOLS):
+    for file in files_of(LOGS + STORE + POOLS + STREAMS):
         for node in syntax.product_nodes(file):
             if node.type in FINDERS and syntax.function_around(node) is not None:
                 faults += [Fault(file, node, *found) for found in FINDERS[node.type](node)]

@@ -24,7 +24,7 @@ def git(*arguments):
 def parse_options():
     parser = argparse.ArgumentParser(prog=".ci/planted")
     parser.add_argument("--copy", type=pathlib.Path, required=True, help=argparse.SUPPRESS)
-    parser.add_argument("--seed", type=int, help=f"draw {sum(DRAW.values())} faults")
+    parser.add_argument("--seed", type=int, help=f"draw {sum(DRAW.values())} faults in each part")
     parser.add_argument("--syncs", action="store_true", help="skip each sync")
     parser.add_argument("--diff", metavar="COMMIT", help="plant all faults in the lines that differ from this commit")
     parser.add_argument("--part", choices=faults.PARTS, help="plant only in this part of the core")
@@ -46,23 +46,26 @@ def changed_lines(commit):
     return changed
 
 
-def choose(options, places, changed, unusable):
-    """Returns the faults of each option. In a draw, the next fault of its kind replaces an unusable one.
+def draw(seed, places, unusable):
+    """The next fault of its kind replaces an unusable one. If a kind has too few places, any kind fills the draw."""
+    drawn = []
+    for kind, count in DRAW.items():
+        lots = [fault for fault in places if fault.kind == kind]
+        random.Random(f"{seed} {kind}").shuffle(lots)
+        drawn += [fault for fault in lots if fault not in unusable][:count]
+    lots = list(places)
+    random.Random(seed).shuffle(lots)
+    missing = sum(DRAW.values()) - len(drawn)
+    return drawn + [fault for fault in lots if fault not in unusable and fault not in drawn][:missing]
 
-    If a kind has too few places, faults of any kind fill the draw.
-    """
-    usable = [fault for fault in places if fault not in unusable]
+
+def choose(options, parts, changed, unusable):
+    """Returns the faults of each option."""
+    usable = [fault for places in parts.values() for fault in places if fault not in unusable]
     choices = {}
     if options.seed is not None:
-        drawn = choices[f"the draw with the seed {options.seed}"] = []
-        for kind, count in DRAW.items():
-            lots = [fault for fault in places if fault.kind == kind]
-            random.Random(f"{options.seed} {kind}").shuffle(lots)
-            drawn += [fault for fault in lots if fault not in unusable][:count]
-        lots = list(places)
-        random.Random(options.seed).shuffle(lots)
-        missing = sum(DRAW.values()) - len(drawn)
-        drawn += [fault for fault in lots if fault not in unusable and fault not in drawn][:missing]
+        for part, places in parts.items():
+            choices[f"the draw in {part} with the seed {options.seed}"] = draw(options.seed, places, unusable)
     if options.syncs:
         choices["all syncs"] = [fault for fault in usable if fault.kind == "sync"]
     if options.diff is not None:
@@ -129,12 +132,13 @@ def main():
     os.chdir(options.copy)
     sources = {str(file): file.read_bytes() for file in pathlib.Path("src").rglob("*.rs")}
     places = faults.find_all()
-    if options.part is not None:
-        files = set(faults.files_of(faults.PARTS[options.part]))
-        places = [fault for fault in places if fault.file in files]
+    parts = {}
+    for part in faults.PARTS if options.part is None else [options.part]:
+        files = set(faults.files_of(faults.PARTS[part]))
+        parts[part] = [fault for fault in places if fault.file in files]
     unusable = set()
     while True:
-        choices = choose(options, places, changed, unusable)
+        choices = choose(options, parts, changed, unusable)
         planted = list(dict.fromkeys(fault for chosen in choices.values() for fault in chosen))
         if not planted:
             print("the changed lines have no place for a fault in the core")

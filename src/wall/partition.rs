@@ -223,10 +223,6 @@ impl OpenedPartition {
         self.0.is_in_use()
     }
 
-    pub(crate) fn log_start(&self) -> Offset {
-        self.0.log_start()
-    }
-
     pub(crate) fn high_watermark(&self) -> Offset {
         self.0.high_watermark()
     }

@@ -9,6 +9,7 @@
 
 #[path = "../../src/base/cases.rs"]
 mod cases;
+pub(crate) mod search;
 
 use std::io::Read;
 use std::path::{Path, PathBuf};

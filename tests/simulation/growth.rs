@@ -5,19 +5,14 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, Durability, ErrorKind, Record, Result, Store, StoreOptions, TopicConfig};
+use logstead::{Acks, Durability, ErrorKind, Record, Result, Store, TopicConfig};
 
-use crate::common::manual;
-
-fn options(disk: &SimDisk) -> StoreOptions {
-    manual(&ManualClock::new(1_800_000_000_000)).disk(disk)
-}
+use crate::common::manual_on;
 
 /// Returns a store whose topic `t` has one partition with a synced record.
 fn start(disk: &SimDisk) -> Result<Store> {
-    let store = options(disk).inbox(true).open("/data")?;
+    let store = manual_on(disk).inbox(true).open("/data")?;
     let topic = store.create_topic("t", TopicConfig::keep_all().durability(Durability::PageCache))?;
     append(&store, "t")?;
     topic.sync()?;
@@ -64,7 +59,7 @@ fn no_single_disk_error_leaves_a_growth_without_its_ends() -> Result<()> {
         for nth in 1..=MOST_OPERATIONS {
             let disk = SimDisk::new(1);
             start(&disk)?.close()?;
-            let store = options(&disk).open("/data")?;
+            let store = manual_on(&disk).open("/data")?;
             // Otherwise the growth opens the partition.
             if has_unsynced_record {
                 append(&store, "t")?;
@@ -93,7 +88,7 @@ fn a_growth_waits_for_the_request_that_the_inbox_is_appending() -> Result<()> {
     append(&store, "first")?;
     store.sync()?;
     store.maintain()?;
-    let inbox = options(&disk).open_inbox("/data")?;
+    let inbox = manual_on(&disk).open_inbox("/data")?;
     let (begin_growth, growth_is_due) = mpsc::channel();
     let (tell_end, growth_has_ended) = mpsc::channel::<()>();
 
@@ -131,11 +126,11 @@ fn a_growth_succeeds_wherever_a_skip_interrupts_it() -> Result<()> {
     const HEAD_START: Duration = Duration::from_millis(20);
     for nth in 1.. {
         let disk = SimDisk::new(1);
-        let store = options(&disk).open("/data")?;
+        let store = manual_on(&disk).open("/data")?;
         store.create_topic("t", TopicConfig::keep_all().partitions(2))?;
         store.close()?;
         // The growth opens the second partition after it has looked up the first.
-        let store = options(&disk).open("/data")?;
+        let store = manual_on(&disk).open("/data")?;
         let first = store.topic("t")?.partition(0)?;
         first.try_log_end_offset()?;
         let (begin_skip, skip_is_due) = mpsc::channel();

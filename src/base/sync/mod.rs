@@ -16,7 +16,6 @@ mod changes;
 pub(crate) mod in_flight;
 mod locks;
 mod notify;
-mod on_drop;
 mod oneshot;
 mod order;
 mod parallel;
@@ -35,7 +34,6 @@ pub(crate) use broadcast::Broadcast;
 pub(crate) use changes::{ChangeFlag, ChangeFlags};
 pub(crate) use locks::{Condvar, Mutex, MutexGuard, RwLock};
 pub(crate) use notify::{Notify, Waiters};
-pub(crate) use on_drop::OnDrop;
 pub(crate) use oneshot::Oneshot;
 pub(crate) use order::Rank;
 #[cfg(all(test, debug_assertions))]

@@ -37,7 +37,6 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::thread::{Builder, JoinHandle, Scope};
 
-use super::OnDrop;
 use super::atomic64::AtomicU64;
 use crate::base::sys;
 
@@ -46,7 +45,7 @@ static THREADS: AtomicU64 = AtomicU64::new(0);
 fn counted<'w>(work: Box<dyn FnOnce() + Send + 'w>) -> impl FnOnce() + Send + 'w {
     THREADS.fetch_add(1, Ordering::Relaxed);
     // The thread counts until it ends or has failed to start.
-    let counted = OnDrop(|| _ = THREADS.fetch_sub(1, Ordering::Relaxed));
+    let counted = scopeguard::guard((), |()| _ = THREADS.fetch_sub(1, Ordering::Relaxed));
     move || {
         let _counted = counted;
         work();

@@ -16,10 +16,10 @@ use super::Waker;
 use super::position::Assigned;
 use super::{Consumer, PollLimit, WantsSync};
 use crate::base::config::AutoOffsetReset;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::{Arc, Notify, Ordering};
 use crate::base::types::{Offset, TopicPartition};
-use crate::client::group::PollEnd;
+use crate::client::group::{Group, PollEnd};
 use crate::log::{Records, TruncationCount};
 use crate::topic::ReadOrigin;
 
@@ -178,18 +178,32 @@ impl Consumer {
 }
 
 impl Consumer {
-    /// Like [`Consumer::drive`], for a worker pool. The records that it keeps count with their real size.
-    pub(crate) fn drive_for_handlers(&mut self) {
+    /// Like [`Consumer::drive`], for a worker pool. The records that it keeps count with their real size. Returns an
+    /// error unless this consumer has subscribed as a member of `group` and does not commit automatically.
+    pub(crate) fn drive_for_handlers(&mut self, group: &Group) -> Result<()> {
+        let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
+        if !Arc::ptr_eq(&member.groups, &group.groups) || *member.cell.id != *group.id() {
+            let why = "the consumer belongs to another group or store; create it with Group::consumer_with of this group";
+            return Err(Error::invalid_config("group.id", &member.cell.id, why));
+        }
+        if self.config.enable_auto_commit {
+            let why = "a worker pool commits only the records that are handled; turn automatic commits off";
+            return Err(Error::invalid_config("enable.auto.commit", "true", why));
+        }
+        if !member.is_subscribed() {
+            let why = "a worker pool gets its partitions from its group; call Consumer::subscribe first";
+            return Err(Error::invalid_config("subscription", "none", why));
+        }
         self.drive();
         self.config.counts_unpacked = true;
+        Ok(())
     }
 
     /// Joins the group and chooses the starts now, if a first poll at a later time would skip records.
     pub(crate) fn start_now(&mut self) {
         if self.config.start() != AutoOffsetReset::Earliest {
             // The first poll tries again, and returns the error.
-            let _ = self.reconcile();
-            self.end_poll(PollEnd::Returned);
+            let _ = self.take_assignment();
         }
     }
 

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use super::ProducerShared;
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::sync::{Arc, AtomicBool, AtomicUsize, Mutex, Notify, OnDrop, Ordering, Waiters, callback};
+use crate::base::sync::{Arc, AtomicBool, AtomicUsize, Mutex, Notify, Ordering, Waiters, callback};
 use crate::base::types::Durability;
 use crate::log::{CapacityWait, Completion, Log};
 use crate::topic::BatchReceipt;
@@ -168,7 +168,7 @@ impl ProducerShared {
         let notify = Arc::default();
         self.hook.senders.add(&notify);
         self.hook.senders.begin_wait();
-        (notify, OnDrop(|| self.hook.senders.end_wait()))
+        (notify, scopeguard::guard((), |()| self.hook.senders.end_wait()))
     }
 
     fn must_wait_for_calls(&self, began: Instant) -> Result<bool> {

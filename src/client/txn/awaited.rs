@@ -4,7 +4,7 @@
 use super::Coordinator;
 use super::slot::TxnSlot;
 use crate::base::error::Result;
-use crate::base::sync::{Arc, Mutex, OnDrop, Task};
+use crate::base::sync::{Arc, Mutex, Task};
 
 /// A transaction whose commit is awaited. If it is dropped before [`AwaitedCommit::end`], it must notify its task.
 pub(crate) trait AwaitedCommit: Send {
@@ -57,7 +57,7 @@ impl Task for Committer {
     /// Writes the queued transactions, commits them in one wave, and passes each outcome to its task.
     fn run(self: Arc<Self>) {
         // The commits that are queued meanwhile are scheduled afterwards, also after a panic.
-        let _next = OnDrop(|| {
+        let _next = scopeguard::guard((), |()| {
             let mut queue = self.coordinator().awaited.0.lock();
             queue.is_scheduled = !queue.waiting.is_empty();
             if queue.is_scheduled {

@@ -22,7 +22,7 @@ use std::time::Duration;
 use super::codec::{StateValue, Status, by_topic};
 use super::states::{StateCache, States};
 use crate::base::error::{Error, ErrorKind, Result, each};
-use crate::base::sync::{Arc, AtomicBool, Condvar, Mutex, OnDrop, OnceLock, Ordering, Rank, callback};
+use crate::base::sync::{Arc, AtomicBool, Condvar, Mutex, OnceLock, Ordering, Rank, callback};
 use crate::base::types::Offset;
 use crate::format::record::ControlType;
 use crate::log::{Identity, Log, LogPosition, LogVersion, Markers};
@@ -406,7 +406,7 @@ impl TxnSlot {
             (kind, state.epoch, state.partitions.clone())
         };
         // A close must not wait for a thread that has panicked.
-        let writing = OnDrop(|| {
+        let writing = scopeguard::guard((), |()| {
             self.state.lock().is_writing_markers = false;
             self.changed.notify_all();
         });

@@ -20,8 +20,6 @@ mod reason;
 
 use std::cell::Cell;
 
-use crate::base::sync::OnDrop;
-
 #[cfg(feature = "serde")]
 pub use json::Json;
 pub use ordered::{Key, Ordered, Prefix};
@@ -115,7 +113,7 @@ thread_local! {
 /// Calls `write`, which encodes a key.
 #[inline]
 pub(crate) fn as_key<T>(write: impl FnOnce() -> T) -> T {
-    let _restore = OnDrop(|| IS_KEY.set(false));
+    let _restore = scopeguard::guard((), |()| IS_KEY.set(false));
     IS_KEY.set(true);
     write()
 }

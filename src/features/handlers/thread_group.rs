@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use crate::base::error::op;
-use crate::base::sync::{OnDrop, Process};
+use crate::base::sync::Process;
 use crate::{Error, ErrorKind, Result};
 
 thread_local! {
@@ -121,7 +121,7 @@ impl<C: Stoppable> ThreadGroup<C> {
         let spawned = crate::base::sync::spawn_for_handler(name, move || {
             context.signal().enter();
             // When this thread ends, even by a panic, the others are signalled to stop.
-            let _stop = OnDrop(|| {
+            let _stop = scopeguard::guard((), |()| {
                 if (is_vital || std::thread::panicking()) && !context.is_stopping() {
                     context.stop();
                 }

@@ -3,9 +3,10 @@
 use ring::aead;
 
 use super::derived::DerivedKeys;
-use super::key::{DerivedKey, Salt, random};
+use super::key::{DerivedKey, Salt};
 use super::{Key, KeyId};
 use crate::base::error::Result;
+use crate::base::random::random_bytes;
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::format::record::Compression;
@@ -114,7 +115,7 @@ impl<'l> Envelopes<'l> {
     ) -> Result<()> {
         let nonce_mask = match self.nonce_mask {
             Some(mask) => mask,
-            None => *self.nonce_mask.insert(random()?),
+            None => *self.nonce_mask.insert(random_bytes()?),
         };
         let short_salt = self.first_salt.wrapping_add((record.offset / OFFSETS_PER_SALT) as u32);
         let (head, content) = into.split_at_mut(CONTENT_AT);

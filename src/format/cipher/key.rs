@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU32;
 
-use ring::rand::{SecureRandom, SystemRandom};
 use ring::{aead, hkdf, pbkdf2};
 use zeroize::Zeroizing;
 
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::Result;
+use crate::base::random::random_bytes;
 use crate::base::sync::{Arc, Weak};
 
 /// The number of iterations for a passphrase, as recommended for PBKDF2 with SHA-256 by the OWASP in 2023.
@@ -125,9 +125,9 @@ impl Key {
     /// ```
     ///
     /// # Errors
-    /// Returns [`ErrorKind::KeyringFailed`] if the system has no random numbers.
+    /// Returns [`ErrorKind::Io`] if the system has no random numbers.
     pub fn random() -> Result<Key> {
-        let secret = Zeroizing::new(random()?);
+        let secret = Zeroizing::new(random_bytes()?);
         Ok(Key::from_bytes(*secret))
     }
 
@@ -213,16 +213,6 @@ pub(crate) fn fingerprint(name: &[u8]) -> [u8; 16] {
     let mut bytes = [0; 16];
     derive(&[], name, NAME_INFO, Length(bytes.len()), |okm| okm.fill(&mut bytes));
     bytes
-}
-
-/// Returns random bytes.
-pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
-    let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).map_err(|_| {
-        let why = "the system returned no random numbers".to_owned();
-        Error::from(ErrorKind::KeyringFailed { why })
-    })?;
-    Ok(bytes)
 }
 
 #[cfg(test)]

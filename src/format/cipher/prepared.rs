@@ -7,7 +7,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 
 use super::Key;
-use crate::base::sync::{Arc, OnDrop, thread_local};
+use crate::base::sync::{Arc, thread_local};
 
 thread_local! {
     /// The keys for the append that this thread is making.
@@ -36,7 +36,7 @@ impl Prepared {
     /// were prepared for.
     pub(crate) fn use_for<T>(&self, append: impl FnOnce() -> T) -> T {
         IN_USE.with(|keys| keys.replace(self.clone()));
-        let _clear = OnDrop(|| drop(IN_USE.with(RefCell::take)));
+        let _clear = scopeguard::guard((), |()| drop(IN_USE.with(RefCell::take)));
         append()
     }
 }

@@ -1,22 +1,17 @@
 //! Checkpoints of a broker's directory, whose topics no catalog lists.
 
-use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
-use logstead::{ErrorKind, Record, Result, StoreOptions, TopicConfig};
+use logstead::{ErrorKind, Record, Result, TopicConfig};
 
-use crate::common::manual;
+use crate::common::manual_on;
 
 const BROKER: &str = "/broker";
 const COPY: &str = "/copy";
 
-fn on(disk: &SimDisk) -> StoreOptions {
-    manual(&ManualClock::new(1_800_000_000_000)).disk(disk)
-}
-
 /// Gives the broker a topic with a new id, in place of any with this name.
 fn create(disk: &SimDisk, topic: &str, values: &[&str]) -> Result<()> {
     let scratch = SimDisk::new(1);
-    let store = on(&scratch).open(BROKER)?;
+    let store = manual_on(&scratch).open(BROKER)?;
     store.create_topic(topic, TopicConfig::keep_all())?;
     for value in values {
         store.producer()?.send_all([Record::to(topic).value(value)])?;
@@ -31,7 +26,7 @@ fn create(disk: &SimDisk, topic: &str, values: &[&str]) -> Result<()> {
 }
 
 fn refresh(disk: &SimDisk) -> Result<()> {
-    on(disk).open_read_only(BROKER)?.checkpoint(COPY).map(drop)
+    manual_on(disk).open_read_only(BROKER)?.checkpoint(COPY).map(drop)
 }
 
 #[test]
@@ -57,14 +52,14 @@ fn a_look_up_costs_no_more_than_in_the_brokers_directory_and_sees_a_refresh() ->
     ["a", "b", "c"].into_iter().try_for_each(|topic| create(&disk, topic, &["v"]))?;
     refresh(&disk)?;
     let opens_in = |dir| -> Result<u64> {
-        let topic = on(&disk).open_read_only(dir)?.topic("a")?;
+        let topic = manual_on(&disk).open_read_only(dir)?.topic("a")?;
         let before = disk.counts().opens;
         assert_eq!(topic.partitions(), 1);
         Ok(disk.counts().opens - before)
     };
     assert!(opens_in(COPY)? <= opens_in(BROKER)?);
 
-    let reader = on(&disk).open_read_only(COPY)?;
+    let reader = manual_on(&disk).open_read_only(COPY)?;
     assert!(reader.topic("d").is_err());
     create(&disk, "d", &["v"])?;
     refresh(&disk)?;

@@ -1,16 +1,11 @@
 //! A checkpoint shares no file with its store, and leaves it room for new records.
 
-use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
-use logstead::{Acks, ErrorKind, Record, Result, Store, StoreOptions, TopicConfig};
+use logstead::{Acks, ErrorKind, Record, Result, Store, TopicConfig};
 
-use crate::common::manual;
+use crate::common::manual_on;
 
 const FIRST_SEGMENT: &str = "/data/t-0/00000000000000000000.log";
-
-fn on(disk: &SimDisk) -> StoreOptions {
-    manual(&ManualClock::new(1_800_000_000_000)).disk(disk)
-}
 
 /// Appends records of 100 KB, of which ten fill a segment.
 fn append(store: &Store, records: usize) -> Result<()> {
@@ -39,7 +34,7 @@ fn link_closed_segments(disk: &SimDisk) -> Result<u64> {
 fn corruption_in_the_store_does_not_reach_its_checkpoint() -> Result<()> {
     for is_of_version_0_1 in [false, true] {
         let disk = SimDisk::new(1);
-        let store = on(&disk).open("/data")?;
+        let store = manual_on(&disk).open("/data")?;
         append(&store, 25)?;
         store.checkpoint("/backup")?;
         if is_of_version_0_1 {
@@ -47,8 +42,8 @@ fn corruption_in_the_store_does_not_reach_its_checkpoint() -> Result<()> {
             assert_eq!(store.checkpoint("/backup")?.segments_linked, 0);
         }
         disk.rot(FIRST_SEGMENT, 5_000, 1)?;
-        assert!(!on(&disk).verify("/data")?.is_sound());
-        assert!(on(&disk).verify("/backup")?.is_sound());
+        assert!(!manual_on(&disk).verify("/data")?.is_sound());
+        assert!(manual_on(&disk).verify("/backup")?.is_sound());
     }
     Ok(())
 }
@@ -57,7 +52,7 @@ fn corruption_in_the_store_does_not_reach_its_checkpoint() -> Result<()> {
 fn a_checkpoint_that_would_fill_the_disk_of_its_store_is_refused_before_it_copies() -> Result<()> {
     let disk = SimDisk::new(1);
     disk.set_capacity(Some(30 << 20));
-    let store = on(&disk).open("/data")?;
+    let store = manual_on(&disk).open("/data")?;
     append(&store, 180)?;
     let error = store.checkpoint("/backup").unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Full { .. }), "{error}");
@@ -68,7 +63,7 @@ fn a_checkpoint_that_would_fill_the_disk_of_its_store_is_refused_before_it_copie
 #[test]
 fn a_refresh_on_a_tight_disk_keeps_the_links_for_which_it_has_no_room() -> Result<()> {
     let disk = SimDisk::new(1);
-    let store = on(&disk).open("/data")?;
+    let store = manual_on(&disk).open("/data")?;
     append(&store, 185)?;
     store.checkpoint("/backup")?;
     let links = link_closed_segments(&disk)?;
@@ -76,6 +71,6 @@ fn a_refresh_on_a_tight_disk_keeps_the_links_for_which_it_has_no_room() -> Resul
     append(&store, 1)?;
     let left = store.checkpoint("/backup")?.segments_linked;
     assert!((1..links).contains(&left), "{left} of {links}");
-    assert!(on(&disk).verify("/backup")?.is_sound());
+    assert!(manual_on(&disk).verify("/backup")?.is_sound());
     append(&store, 10)
 }

@@ -12,6 +12,7 @@ use logstead::{
     Store, TopicConfig, Transaction,
 };
 
+use crate::common::search::position_of;
 use crate::common::{Caller, after_power_cut, latest, manual};
 use crate::tasks::Task;
 
@@ -640,7 +641,7 @@ fn an_error_about_damage_says_in_which_partition_and_where_to_continue() {
     store.close().unwrap();
     let file = home.path().join("t-2/00000000000000000000.log");
     let mut bytes = std::fs::read(&file).unwrap();
-    let at = bytes.windows(6).position(|window| window == b"second").unwrap();
+    let at = position_of(&bytes, "second").unwrap();
     bytes[at] ^= 1;
     std::fs::write(&file, bytes).unwrap();
 

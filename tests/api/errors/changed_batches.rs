@@ -1,10 +1,10 @@
 //! Batches with a valid checksum whose fields were changed after they were written.
 
-use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
-use logstead::{Acks, CleanupPolicy, ErrorKind, Partition, Record, Result, Store, StoreOptions, TopicConfig};
+use logstead::{Acks, CleanupPolicy, ErrorKind, Partition, Record, Result, Store, TopicConfig};
 
-use crate::common::{manual, ran_alone};
+use crate::common::manual_on;
+use crate::common::ran_alone;
 
 const DIR: &str = "/s";
 const SEGMENT: &str = "/s/t-0/00000000000000000000.log";
@@ -15,10 +15,6 @@ const ATTRIBUTES_AT: usize = 21;
 const FIRST_TIMESTAMP_AT: usize = 27;
 const RECORDS_AT: usize = 61;
 
-fn on(disk: &SimDisk) -> StoreOptions {
-    manual(&ManualClock::new(1_000)).disk(disk)
-}
-
 fn partition(store: &Store) -> Result<Partition> {
     store.topic("t")?.partition(0)
 }
@@ -26,7 +22,7 @@ fn partition(store: &Store) -> Result<Partition> {
 /// Returns a closed store with one batch of these records, which `change` has edited.
 fn with_changed_batch(records: &[Record<'_>], change: impl FnOnce(&mut [u8])) -> Result<SimDisk> {
     let disk = SimDisk::new(1);
-    let store = on(&disk).open(DIR)?;
+    let store = manual_on(&disk).open(DIR)?;
     let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT);
     store.create_topic("t", config.max_message_bytes(16 << 20))?;
     partition(&store)?.append(records.iter().copied(), None, Acks::All)?;
@@ -47,7 +43,7 @@ fn a_compaction_that_cannot_write_a_record_again_says_why_and_removes_nothing() 
     let disk = with_changed_batch(&records, |batch| {
         batch[FIRST_TIMESTAMP_AT..][..8].copy_from_slice(&(-5_i64).to_be_bytes());
     })?;
-    let store = on(&disk).open(DIR)?;
+    let store = manual_on(&disk).open(DIR)?;
     let error = store.compact_now("t").unwrap_err();
     assert!(error.to_string().contains("timestamp must be at least 0"), "{error}");
     assert_eq!(partition(&store)?.read(0, 1 << 20)?.len(), 2);
@@ -71,12 +67,12 @@ fn a_batch_above_the_limit_for_unpacking_is_no_damage_and_the_limit_only_rises()
         batch[RECORDS_AT..][..DECLARED_SIZE.len()].copy_from_slice(&DECLARED_SIZE);
     })
     .unwrap();
-    let report = on(&disk).verify(DIR).unwrap();
+    let report = manual_on(&disk).verify(DIR).unwrap();
     assert_eq!(report.damaged, []);
     assert!(matches!(&report.unchecked[..], [finding] if finding.file.ends_with(SEGMENT)), "{report}");
 
     for setting in [DEFAULT_LIMIT + 1, 0] {
-        let store = on(&disk).max_unpacked_bytes(setting).open(DIR).unwrap();
+        let store = manual_on(&disk).max_unpacked_bytes(setting).open(DIR).unwrap();
         let error = partition(&store).unwrap().get(0).unwrap_err();
         let ErrorKind::UnpackedTooLarge { needed, limit, .. } = error.kind() else { panic!("{error}") };
         assert_eq!((*needed, *limit), (DEFAULT_LIMIT as u64 + 2, DEFAULT_LIMIT + 1));
@@ -86,7 +82,7 @@ fn a_batch_above_the_limit_for_unpacking_is_no_damage_and_the_limit_only_rises()
 #[test]
 fn verify_reports_a_base_offset_that_overlaps_the_next_intact_batch_of_a_compacted_segment() -> Result<()> {
     let disk = SimDisk::new(1);
-    let store = on(&disk).open(DIR)?;
+    let store = manual_on(&disk).open(DIR)?;
     store.create_topic("t", TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT))?;
     for key in ["a", "b", "c", "d", "a"] {
         partition(&store)?.append([Record::to("t").key(key).value("v")], None, Acks::All)?;
@@ -97,13 +93,13 @@ fn verify_reports_a_base_offset_that_overlaps_the_next_intact_batch_of_a_compact
     disk.delete_file("/s/t-0/seg-00000000000000000000.sum")?;
     let batch_bytes = disk.read_file(SEGMENT)?.len() as u64 / 4;
     disk.rot(SEGMENT, batch_bytes + 7, 1)?;
-    let damaged = on(&disk).verify(DIR)?.damaged;
+    let damaged = manual_on(&disk).verify(DIR)?.damaged;
     let positions = Vec::from_iter(damaged.iter().map(|finding| finding.position));
     assert_eq!(positions, [batch_bytes], "{damaged:?}");
 
     // If the next batch is damaged itself, it refutes nothing.
     disk.rot(SEGMENT, 3 * batch_bytes - 1, 1)?;
-    let damaged = on(&disk).verify(DIR)?.damaged;
+    let damaged = manual_on(&disk).verify(DIR)?.damaged;
     assert_eq!(damaged[0].position, 2 * batch_bytes, "{damaged:?}");
     Ok(())
 }

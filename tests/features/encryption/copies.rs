@@ -3,21 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use logstead::clock::ManualClock;
 use logstead::encryption::{Key, LostKeys, SubjectKeys};
 use logstead::events::{Append, Event, Events, Query, View};
 use logstead::testing::SimDisk;
-use logstead::{Acks, ErrorKind, Record, Result, Store, StoreOptions, TopicConfig};
+use logstead::{Acks, ErrorKind, Record, Result, Store, TopicConfig};
 
 use super::shop::readable;
-use crate::common::manual;
-
-fn options(disk: &SimDisk) -> StoreOptions {
-    manual(&ManualClock::new(1_800_000_000_000)).disk(disk)
-}
+use crate::common::manual_on;
 
 fn subject_keys() -> Result<SubjectKeys> {
-    SubjectKeys::open(&options(&SimDisk::new(1)).keyring(Key::from_bytes([7; 32])).open("/vault")?)
+    SubjectKeys::open(&manual_on(&SimDisk::new(1)).keyring(Key::from_bytes([7; 32])).open("/vault")?)
 }
 
 fn secret() -> TopicConfig {
@@ -35,9 +30,9 @@ fn stored_records(store: &Store, topic: &str) -> Result<usize> {
 #[test]
 fn with_a_keyring_a_new_topic_must_say_whether_it_is_encrypted() -> Result<()> {
     let disk = SimDisk::new(1);
-    options(&disk).open("/data")?.create_topic("old", TopicConfig::default())?;
+    manual_on(&disk).open("/data")?.create_topic("old", TopicConfig::default())?;
     let keys = subject_keys()?;
-    let store = options(&disk).keyring(keys.clone()).open("/data")?;
+    let store = manual_on(&disk).keyring(keys.clone()).open("/data")?;
     let refusals = [
         store.create_topic("new", TopicConfig::default()).unwrap_err(),
         store.open_topic("new", TopicConfig::keep_all()).unwrap_err(),
@@ -67,7 +62,7 @@ fn a_program_that_seeds_its_generator_gets_different_salts() -> Result<()> {
     for _ in 0..3 {
         fastrand::seed(1);
         let disk = SimDisk::new(1);
-        let topic = options(&disk).keyring(key.clone()).open("/data")?.create_topic("t", secret())?;
+        let topic = manual_on(&disk).keyring(key.clone()).open("/data")?.create_topic("t", secret())?;
         topic.partition(0)?.append([Record::to("t").value("v")], None, Acks::All)?;
         let log = disk.read_file("/data/t-0/00000000000000000000.log")?;
         // The salt follows the id of the key.
@@ -82,7 +77,7 @@ fn a_program_that_seeds_its_generator_gets_different_salts() -> Result<()> {
 fn what_producers_and_transactions_hold_is_erased_and_forgotten_too() -> Result<()> {
     for forgets in [false, true] {
         let keys = subject_keys()?;
-        let store = options(&SimDisk::new(1)).keyring(keys.clone()).open("/data")?;
+        let store = manual_on(&SimDisk::new(1)).keyring(keys.clone()).open("/data")?;
         store.create_topic("mail", secret())?;
         let producer = store.producer()?;
         let transaction = store.producer()?.begin()?;
@@ -115,7 +110,7 @@ fn guest_list(events: &Events) -> Result<View> {
 fn a_view_that_nobody_reads_loses_a_forgotten_subject() -> Result<()> {
     for closed in ["nothing", "the view", "the store"] {
         let keys = subject_keys()?;
-        let options = options(&SimDisk::new(1)).keyring(keys.clone());
+        let options = manual_on(&SimDisk::new(1)).keyring(keys.clone());
         let mut store = options.clone().open("/data")?;
         let events = Events::open_with(&store, "party", secret())?;
         for (guest, name) in [("7", "Ada"), ("8", "Bob")] {
@@ -161,7 +156,7 @@ fn pages_and_counts_stop_reading_the_rows_of_forgotten_subjects() -> Result<()> 
     ];
     for (read, expected) in reads {
         let keys = subject_keys()?;
-        let store = options(&SimDisk::new(1)).keyring(keys.clone()).open("/data")?;
+        let store = manual_on(&SimDisk::new(1)).keyring(keys.clone()).open("/data")?;
         let (view, names) = customers(&Events::open_with(&store, "shop", secret())?)?;
         let cost = || -> Result<u64> {
             let before = store.stats();
@@ -181,7 +176,7 @@ fn pages_and_counts_stop_reading_the_rows_of_forgotten_subjects() -> Result<()> 
 #[test]
 fn a_compaction_removes_the_rows_and_timers_of_forgotten_subjects() -> Result<()> {
     let keys = subject_keys()?;
-    let store = options(&SimDisk::new(1)).keyring(keys.clone()).open("/data")?;
+    let store = manual_on(&SimDisk::new(1)).keyring(keys.clone()).open("/data")?;
     let (view, names) = customers(&Events::open_with(&store, "shop", secret())?)?;
     assert_eq!(view.all()?.len(), CUSTOMERS);
     store.create_topic("mail", secret())?;
@@ -204,12 +199,12 @@ fn a_compaction_removes_the_rows_and_timers_of_forgotten_subjects() -> Result<()
 fn a_compaction_keeps_the_timers_of_a_key_that_is_only_lost() -> Result<()> {
     let disk = SimDisk::new(1);
     let (keys, lost) = (subject_keys()?, Key::from_bytes([1; 32]));
-    let store = options(&disk).keyring(lost.clone()).open("/data")?;
+    let store = manual_on(&disk).keyring(lost.clone()).open("/data")?;
     store.create_topic("mail", secret())?;
     store.timers_with("reminders", secret())?.send_at("7", i64::MAX, Record::to("mail"))?;
     store.close()?;
     keys.forget("8")?;
-    let store = options(&disk).keyring(LostKeys::new(keys, [lost.id()])).open("/data")?;
+    let store = manual_on(&disk).keyring(LostKeys::new(keys, [lost.id()])).open("/data")?;
     store.compact_now("reminders.timers")?;
     assert_eq!(stored_records(&store, "reminders.timers")?, 1);
     Ok(())

@@ -13,7 +13,8 @@ use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::typed::TypedTopic;
 use logstead::{Error, ErrorKind, Producer, Record, RecordRef, Result, Store, stream};
 
-use super::shop::{CUSTOMERS, Change, MARK, PATIENCE, Setup, Shop, crash_during, files_with, readable};
+use super::shop::{CUSTOMERS, Change, MARK, PATIENCE, Setup, Shop, crash_during, readable};
+use crate::common::search::files_with;
 use crate::common::{Random, cases, seed, start_pool, telling};
 
 struct Model {

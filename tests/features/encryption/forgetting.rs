@@ -12,6 +12,7 @@ use logstead::stream::{Builder, JoinWithin, Session, Sliding, Tumbling};
 use logstead::testing::SimDisk;
 use logstead::{Acks, CleanupPolicy, ConsumerConfig, ErrorKind, Record, Result, Store, TopicConfig};
 
+use crate::common::search::position_of;
 use crate::common::start_pool;
 
 fn vault(disk: &SimDisk, dir: &str) -> Store {
@@ -188,7 +189,7 @@ fn a_changed_file_cannot_make_an_event_look_forgotten_or_like_a_marker() {
     store.close().unwrap();
     let sound = disk.read_file(LOG).unwrap();
     let len = 12 + u32::from_be_bytes(sound[8..12].try_into().unwrap()) as usize;
-    let id_at = sound.windows(8).position(|bytes| bytes == kept).unwrap();
+    let id_at = position_of(&sound, kept).unwrap();
     // The second and the third change set the attribute `control`, without and with `transactional`.
     for (at, bytes) in [(id_at, &deleted[..]), (22, &[0x20]), (22, &[0x30])] {
         let mut changed = sound.clone();

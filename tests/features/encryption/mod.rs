@@ -10,7 +10,6 @@ mod keys;
 mod passphrase;
 mod python;
 mod row_keys;
-mod secrets;
 mod shop;
 mod topics;
 mod uses;

@@ -3,26 +3,23 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use logstead::clock::ManualClock;
 use logstead::codec::Json;
 use logstead::encryption::{Key, Keyring, LostKeys, SubjectKeys};
 use logstead::events::{Event, Events, Expected, Query, TypedView, ViewConfig};
 use logstead::state::StateStorage;
 use logstead::stream::{Builder, Tumbling};
 use logstead::testing::SimDisk;
-use logstead::{Acks, CleanupPolicy, ErrorKind, Record, Result, Store, StoreOptions, TopicConfig, header};
+use logstead::{Acks, CleanupPolicy, ErrorKind, Record, Result, Store, TopicConfig, header};
 
-use super::shop::{PATIENCE, files_with};
-use crate::common::{cases, manual, sample, telling};
+use super::shop::PATIENCE;
+use crate::common::manual_on;
+use crate::common::search::files_with;
+use crate::common::{cases, sample, telling};
 
 const DOMAIN: &str = "@example.com";
 
-fn options(disk: &SimDisk) -> StoreOptions {
-    manual(&ManualClock::new(1_800_000_000_000)).disk(disk)
-}
-
 fn vault(disk: &SimDisk, dir: &str) -> Result<Store> {
-    options(disk).keyring(Key::from_bytes([7; 32])).open(dir)
+    manual_on(disk).keyring(Key::from_bytes([7; 32])).open(dir)
 }
 
 /// Opens the keys in the directory `/vault`.
@@ -46,7 +43,7 @@ struct Shop {
 
 impl Shop {
     fn open(disk: &SimDisk, keys: impl Keyring) -> Result<Shop> {
-        Shop::of(options(disk).keyring(keys).open("/data")?)
+        Shop::of(manual_on(disk).keyring(keys).open("/data")?)
     }
 
     /// Opens a shop with its keys, and appends an event `came` for each of these customers.
@@ -119,7 +116,7 @@ fn no_file_shows_the_key_of_a_row_and_all_readers_find_it() -> Result<()> {
         assert_eq!((view.get(email("ada"))?, shop.take_calls()), (Some(visits), calls));
         shop.store.compact_now("shop.view.by-email")?;
         shop.store.reencrypt_all()?;
-        let reader = Shop::of(options(&disk).keyring(keys.clone()).open_read_only("/data")?)?;
+        let reader = Shop::of(manual_on(&disk).keyring(keys.clone()).open_read_only("/data")?)?;
         assert_eq!(names(&reader.view("by-email")?)?, ["ada", "cyd"]);
         assert!(keys.contains(email("ada"))?);
         assert_hidden(&disk);
@@ -324,7 +321,7 @@ fn log_in(store: &Store, key: &str, name: &str) -> Result<Vec<String>> {
 fn no_changelog_shows_a_key_that_was_made_from_a_value() -> Result<()> {
     for has_plain_progress in [false, true] {
         let disk = SimDisk::new(1);
-        let store = options(&disk).keyring(subject_keys(&disk)?).open("/data")?;
+        let store = manual_on(&disk).keyring(subject_keys(&disk)?).open("/data")?;
         if has_plain_progress {
             let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
             store.create_topic("app-stream-progress", crate::common::plain_by_default(config))?;
@@ -399,7 +396,7 @@ fn a_view_of_0_1_loses_a_subject_that_is_forgotten_before_its_first_open() -> Re
 #[test]
 fn a_view_of_0_1_keeps_its_rows_and_hides_their_keys_also_if_that_is_interrupted() -> Result<()> {
     let (disk, keys) = store_plain_rows()?;
-    let reader = Shop::of(options(&disk).keyring(keys.clone()).open_read_only("/data")?)?;
+    let reader = Shop::of(manual_on(&disk).keyring(keys.clone()).open_read_only("/data")?)?;
     assert_eq!(names(&reader.view("by-email")?)?, ["ada", "bob", "eve"]);
     let check = |disk: &SimDisk| -> Result<Shop> {
         let shop = Shop::open(disk, keys.clone())?;
@@ -468,7 +465,7 @@ fn a_vault_of_0_1_loses_its_names_and_no_key_also_if_that_is_interrupted() -> Re
             );
         }
     };
-    let reader = options(&disk).keyring(Key::from_bytes([7; 32])).open_read_only("/vault")?;
+    let reader = manual_on(&disk).keyring(Key::from_bytes([7; 32])).open_read_only("/vault")?;
     check(&SubjectKeys::open(&reader)?);
 
     disk.record_states(true);

@@ -423,21 +423,6 @@ pub(super) fn readable(store: &Store, is_chosen: impl Fn(&str) -> bool) -> Resul
     Ok(all)
 }
 
-/// Returns the names of the files that have this text.
-pub(super) fn files_with(disk: &SimDisk, text: &str) -> Vec<String> {
-    let has_text = |bytes: &[u8]| {
-        // Most of a database and of a journal is zeros, which this passes quickly.
-        const ZEROS: [u8; 256] = [0; 256];
-        let blocks = bytes.chunks(ZEROS.len()).zip((0..).step_by(ZEROS.len()));
-        blocks.filter(|(block, _)| *block != ZEROS).any(|(_, at)| {
-            String::from_utf8_lossy(&bytes[at..bytes.len().min(at + ZEROS.len() + text.len())]).contains(text)
-        })
-    };
-    let disk = disk.kill();
-    let files = disk.files().into_iter().filter(|file| has_text(&disk.read_file(file).unwrap()));
-    files.map(|file| crate::common::with_slashes(file.display())).collect()
-}
-
 /// Calls `work`, and returns the disk that a kill or a power cut at some moment of it leaves.
 pub(super) fn crash_during(disk: &SimDisk, random: &mut Random, work: impl FnOnce(&mut Random)) -> SimDisk {
     disk.record_states(true);

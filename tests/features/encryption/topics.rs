@@ -12,7 +12,7 @@ use logstead::{
     TopicConfig, header,
 };
 
-use super::secrets::{assert_absent, files};
+use crate::common::search::{assert_absent, files_below};
 
 const SECRET: &str = "the patient is allergic to nuts";
 
@@ -240,7 +240,7 @@ fn all_records_get_the_newest_key() {
         Store::options().keyring(keys.iter().rev().cloned().collect::<Vec<_>>()).open(dir.path()).unwrap();
     store.reencrypt("t").unwrap();
     let segments = || {
-        let mut logs = files(dir.path());
+        let mut logs = files_below(dir.path());
         logs.retain(|file| file.extension().is_some_and(|end| end == "log"));
         logs.iter().map(|file| identity(file)).collect::<Vec<_>>()
     };

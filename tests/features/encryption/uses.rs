@@ -13,7 +13,7 @@ use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::stream::{AppConfig, Builder, RunningApp};
 use logstead::{Acks, ConsumerConfig, ErrorKind, Record, Store, TopicConfig};
 
-use super::secrets::assert_absent;
+use crate::common::search::assert_absent;
 use crate::common::start_pool;
 
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -8,6 +8,7 @@ use logstead::testing::SimDisk;
 use logstead::{Error, ErrorKind, Result, Store, TopicConfig};
 
 use super::erasing::{Addresses, Moved};
+use crate::common::search::position_of;
 use crate::tasks::block_on;
 use crate::waiting::until;
 
@@ -312,7 +313,7 @@ fn finding_a_holder_does_not_read_its_later_events() -> Result<()> {
     }
     store.close()?;
     let segment = format!("{DIR}/shop-0/00000000000000000000.log");
-    let at = disk.read_file(&segment)?.windows(10).position(|bytes| bytes == b"unreadable").unwrap();
+    let at = position_of(&disk.read_file(&segment)?, "unreadable").unwrap();
     let store = crate::common::options().disk(&disk).open(DIR)?;
     let site = Site::on(&store, TopicConfig::default())?;
     // The index is loaded while the events are still intact.

@@ -1,6 +1,6 @@
 //! Erasing one customer: by stream, tag or subject, and from every place to which a program has copied the data.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use logstead::archive::{ArchiveConfig, Directory};
@@ -14,6 +14,7 @@ use logstead::{Error, ErrorKind, Record, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
 use super::room::open_manual;
+use crate::common::search::{files_with, real_files_with};
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct Moved(pub(super) String);
@@ -33,18 +34,6 @@ impl TypedAggregate for Addresses {
 
 pub(super) fn moved(address: &str) -> impl Fn(&Addresses) -> Result<[Moved; 1], Error> {
     move |_| Ok([Moved(address.to_owned())])
-}
-
-fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
-        if path.is_dir() {
-            found.extend(files_with(&path, text));
-        } else if std::fs::read(&path).unwrap().windows(text.len()).any(|bytes| bytes == text.as_bytes()) {
-            found.push(path);
-        }
-    }
-    found
 }
 
 #[test]
@@ -137,7 +126,7 @@ fn after_the_steps_of_the_guide_no_file_has_the_address_of_the_customer() {
     archiver.wait().unwrap();
     store.checkpoint(dir.path().join("checkpoint")).unwrap();
     let places = |address| {
-        let files = files_with(dir.path(), address).into_iter();
+        let files = real_files_with(dir.path(), address).into_iter();
         String::from_iter(files.map(|file| format!("{}\n", file.strip_prefix(&dir).unwrap().display())))
     };
     let all = [
@@ -243,9 +232,7 @@ fn a_subscription_does_not_continue_in_a_new_event_store_of_the_same_name() {
 }
 
 pub(super) fn has_traces(disk: &SimDisk) -> bool {
-    // In this copy, no thread of the store renames a file.
-    let disk = disk.kill();
-    disk.files().iter().any(|file| disk.read_file(file).unwrap().windows(6).any(|bytes| bytes == b"SECRET"))
+    !files_with(disk, "SECRET").is_empty()
 }
 
 #[test]
@@ -360,9 +347,9 @@ fn an_erasure_does_not_wait_for_the_delay_of_deleted_segments() {
     }
     store.delete_records("letters", 0, 1).unwrap();
     store.run_retention_now().unwrap();
-    assert_eq!(files_with(dir.path(), "SECRET").len(), 1);
+    assert_eq!(real_files_with(dir.path(), "SECRET").len(), 1);
     assert_eq!(store.erase_records("letters", |letter| letter.offset() == 0).unwrap(), 0);
-    assert_eq!(files_with(dir.path(), "SECRET"), [] as [PathBuf; 0]);
+    assert_eq!(real_files_with(dir.path(), "SECRET"), [] as [PathBuf; 0]);
 }
 
 #[test]

@@ -14,6 +14,7 @@ use logstead::testing::SimDisk;
 use logstead::{Error, Result, Store, TopicConfig};
 
 use super::erasing::{Addresses, Moved};
+use crate::common::search::files_with;
 use crate::common::{Random, cases, seed};
 
 const CUSTOMERS: u64 = 4;
@@ -51,11 +52,6 @@ fn open_view(events: &Events, what: &'static str, name: &str, version: u32) -> R
         }
         Ok(rows.put(&key, &format!("{} {name}", before + version))?)
     })
-}
-
-fn files_with(disk: &SimDisk, text: &str) -> Vec<std::path::PathBuf> {
-    let has_text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains(text);
-    disk.files().into_iter().filter(|file| disk.read_file(file).is_ok_and(has_text)).collect()
 }
 
 #[derive(Clone, Default)]
@@ -119,7 +115,7 @@ impl Run {
         ledger.living.retain(|living| *living != customer);
         ledger.erased.insert(customer);
         drop(ledger);
-        assert_eq!(files_with(&self.disk, &name_of(customer)), Vec::<std::path::PathBuf>::new());
+        assert_eq!(files_with(&self.disk, name_of(customer)), [""; 0]);
         Ok(())
     }
 
@@ -197,7 +193,7 @@ impl Run {
             }
         }
         for customer in self.ledger.lock().unwrap().erased.iter().rev().take(2 * ERASURES_IN_A_RUN) {
-            assert_eq!(files_with(&self.disk, &name_of(*customer)), Vec::<std::path::PathBuf>::new());
+            assert_eq!(files_with(&self.disk, name_of(*customer)), [""; 0]);
         }
         Ok(())
     }

@@ -13,6 +13,7 @@ use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{Error, ErrorKind, Store, TopicConfig};
 
 use crate::common::manual;
+use crate::common::search::files_with;
 use crate::waiting::until;
 
 /// The owner of each order.
@@ -367,10 +368,7 @@ fn forgotten_rows_are_neither_returned_nor_counted_and_no_file_has_an_index_key(
 
         drop(orders);
         store.close().unwrap();
-        for file in disk.files() {
-            let bytes = disk.read_file(&file).unwrap();
-            assert!(!bytes.windows(6).any(|window| window == b"secret"), "{}", file.display());
-        }
+        assert_eq!(files_with(&disk, "secret"), [""; 0]);
     }
 }
 

@@ -8,6 +8,7 @@ use logstead::testing::SimDisk;
 use logstead::{Result, Store, TopicConfig};
 
 use super::costs::records_read;
+use crate::common::search::position_of;
 use crate::common::{Random, seed};
 
 const COUNT: i64 = 12_000;
@@ -162,7 +163,7 @@ fn a_long_scan_returns_all_events_before_a_corrupt_one() -> Result<()> {
     let disk = SimDisk::new(1);
     let (_store, events) = filled(&disk, TopicConfig::default(), 1)?;
     let segment = "/s/e-0/00000000000000000000.log";
-    let data = disk.read_file(segment)?.windows(5).position(|bytes| bytes == b"11500").unwrap();
+    let data = position_of(&disk.read_file(segment)?, "11500").unwrap();
     disk.rot(segment, data as u64, 1)?;
     let mut scan = events.read(&Query::all(), ..)?;
     assert_eq!(positions(scan.by_ref().take(11_500))?, Vec::from_iter(0..11_500));
@@ -178,7 +179,7 @@ fn a_query_for_several_kinds_returns_all_events_before_a_corrupt_one() -> Result
     events.read(&query, ..)?.next().unwrap()?;
     // This is the first event of the second kind.
     let segment = "/s/e-0/00000000000000000000.log";
-    let kind = disk.read_file(segment)?.windows(4).position(|bytes| bytes == b"some").unwrap();
+    let kind = position_of(&disk.read_file(segment)?, "some").unwrap();
     disk.rot(segment, kind as u64, 1)?;
     let mut found = events.read(&query, ..)?;
     assert_eq!(positions(found.by_ref().take(3))?, [7, 1_007, 2_007]);

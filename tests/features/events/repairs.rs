@@ -7,6 +7,7 @@ use logstead::testing::SimDisk;
 use logstead::{Result, Store};
 
 use super::erasing::{Addresses, moved};
+use crate::common::search::position_of;
 
 const EVENTS: usize = 9;
 
@@ -31,7 +32,7 @@ fn a_repair_deletes_the_views_and_snapshots_that_depend_on_lost_records() -> Res
         }
         store.close()?;
         let file = format!("/data/{damaged}-0/00000000000000000000.log");
-        let at = disk.read_file(&file)?.windows(7).position(|text| text == b"place-4").unwrap();
+        let at = position_of(&disk.read_file(&file)?, "place-4").unwrap();
         disk.rot(&file, at as u64, 1)?;
 
         let repair = Repair::default().options(options()).accept_loss(true);

@@ -7,6 +7,7 @@ use logstead::timers::Timers;
 use logstead::{CleanupPolicy, ErrorKind, Record, RecordRef, Store, TopicConfig, header};
 
 use super::{DIR, PATIENCE, SECOND, World, committed, number, until};
+use crate::common::search::files_with;
 use crate::common::{cases, manual};
 
 pub(super) fn set(timers: &Timers, id: u32, due_ms: i64) {
@@ -301,12 +302,7 @@ fn the_record_for_an_encrypted_topic_never_waits_in_plain_text() {
     let encrypted = || TopicConfig::default().encrypted();
     assert!(world.store.timers_with("plain", encrypted()).is_err());
     world.store.timers_with("d", encrypted()).unwrap().send_at("1", 0, record).unwrap();
-    for file in world.disk.files() {
-        assert!(
-            !world.disk.read_file(&file).unwrap().windows(7).any(|bytes| bytes == b"1234567"),
-            "{file:?}"
-        );
-    }
+    assert_eq!(files_with(&world.disk, "1234567"), [""; 0]);
     let next = with_key(world.disk.kill());
     assert_eq!(next.store.timers("d").unwrap().fire_due().unwrap(), 1);
     assert_eq!(next.numbers("secret"), [1_234_567]);

@@ -30,11 +30,8 @@ fn rows(running: &RunningApp, table: &str) -> Vec<String> {
 
 /// Returns the files of the application that have this text.
 fn files_with(disk: &SimDisk, text: &str) -> Vec<String> {
-    let mut files = Vec::from_iter(disk.files().iter().map(|file| file.display().to_string()));
-    files.retain(|file| {
-        let has_text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains(text);
-        file.contains("app-") && disk.read_file(file).is_ok_and(has_text)
-    });
+    let mut files = crate::common::search::files_with(disk, text);
+    files.retain(|file| file.contains("app-"));
     files
 }
 

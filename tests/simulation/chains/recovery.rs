@@ -15,6 +15,7 @@ use super::{
     journaled_store, now, only_synced, options, points_of, read_logs, segment_file, send_to_all, small,
     store_with, store_with_clock, turn_over,
 };
+use crate::common::search::files_with;
 use crate::common::{crash_disk, seed, telling, used};
 
 /// Gives `file` this content on a copy of `disk`. An open must change or remove it, and no power cut may undo that.
@@ -102,8 +103,7 @@ fn batches_after_a_torn_one_are_in_the_log_or_in_quarantine_at_each_moment() -> 
     torn[65] ^= 1;
     disk.write_file(&log, torn)?;
     check_states(&points_of(&disk, || options(&disk).open(DIR))?, 16, |disk| {
-        let has_last = |file| disk.read_file(file).unwrap().windows(LAST.len()).any(|part| part == LAST);
-        assert!(disk.files().into_iter().any(has_last), "{:?}", disk.files());
+        assert!(!files_with(disk, LAST).is_empty(), "{:?}", disk.files());
     });
     assert!(disk.read_file(&log)?.is_empty());
     Ok(())

@@ -10,6 +10,7 @@ use logstead::{CleanupPolicy, Durability, Producer, Record, Store, TopicConfig};
 use super::{
     DIR, FILE_BYTES, JOURNAL, PARTITIONS, Site, assert_has_all, contains, eager, has_journal, numbers, plain,
 };
+use crate::common::search::position_of;
 use crate::common::{after_power_cut, crash_disk, sample, seed};
 
 #[test]
@@ -280,7 +281,7 @@ fn a_damaged_frame_is_reported_also_if_no_later_one_has_its_partitions() {
     site.flush().unwrap();
     let (disk, file) = (after_power_cut(&site.disk), format!("{JOURNAL}/frames-0"));
     assert!(plain().disk(&disk).verify(DIR).unwrap().is_sound());
-    let at = disk.read_file(&file).unwrap().windows(7).position(|part| part == b"PAYMENT").unwrap();
+    let at = position_of(&disk.read_file(&file).unwrap(), "PAYMENT").unwrap();
     disk.rot(&file, at as u64, 1).unwrap();
     assert!(plain().disk(&disk).verify(DIR).unwrap().to_string().contains("logstead-journal"));
     let store = plain().disk(&disk).open(DIR).unwrap();

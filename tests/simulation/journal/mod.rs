@@ -54,8 +54,7 @@ fn eager() -> StoreOptions {
 }
 
 fn contains(disk: &SimDisk, text: &str) -> bool {
-    let has = |bytes: Vec<u8>| bytes.windows(text.len()).any(|part| part == text.as_bytes());
-    disk.files().iter().any(|file| has(disk.read_file(file).unwrap()))
+    !crate::common::search::files_with(disk, text).is_empty()
 }
 
 fn assert_has_all(store: &Store, count: usize) {

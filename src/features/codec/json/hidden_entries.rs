@@ -5,8 +5,6 @@ use std::cell::{Cell, RefCell};
 
 use serde::Serialize;
 
-use crate::base::sync::OnDrop;
-
 /// The JSON of a key of a map.
 type Key = Vec<u8>;
 
@@ -55,7 +53,7 @@ pub(super) fn count_in(serialize: impl FnOnce() -> serde_json::Result<()>) -> se
 pub(super) fn keys_in(serialize: impl FnOnce() -> serde_json::Result<()>) -> serde_json::Result<Vec<Key>> {
     // The `Serialize` of a program can panic, or encode another value.
     let mut outer_keys = KEYS.replace(Some(Vec::new()));
-    let _restore = OnDrop(|| KEYS.set(outer_keys.take()));
+    let _restore = scopeguard::guard((), |()| KEYS.set(outer_keys.take()));
     serialize()?;
     Ok(KEYS.take().unwrap_or_default())
 }

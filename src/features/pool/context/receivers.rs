@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use super::{PoolContext, PoolState};
 use crate::ErrorKind;
-use crate::base::sync::{MutexGuard, Notify, OnDrop};
+use crate::base::sync::{MutexGuard, Notify};
 use crate::features::handlers::{HandlerError, Stoppable};
 use crate::features::pool::outcome::Outcome;
 use crate::features::pool::scheduler::Next;
@@ -219,7 +219,7 @@ impl PoolContext {
         let mut state = self.state.lock();
         state.receivers.reader_waits += 1;
         self.unlock_and_wake(state, usize::MAX);
-        OnDrop(|| self.state.lock().receivers.reader_waits -= 1)
+        scopeguard::guard((), |()| self.state.lock().receivers.reader_waits -= 1)
     }
 
     /// Marks the pool as ended and wakes all waiters. Call it when the reader has ended.

@@ -24,7 +24,7 @@ use super::purpose::Purpose;
 use super::quota::Quota;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::failures::{Failures, Work};
-use crate::base::sync::{Arc, AtomicBool, AtomicU64, Mutex, OnDrop, Ordering, Rank};
+use crate::base::sync::{Arc, AtomicBool, AtomicU64, Mutex, Ordering, Rank};
 use crate::disk::Storage;
 use files::PARTS;
 pub(crate) use files::ReserveFiles;
@@ -149,7 +149,7 @@ impl Reserve {
             // While this guard exists, no other thread restores the reserve, which would take the freed space away
             // again.
             *self.users.lock() += 1;
-            let _user = OnDrop(|| *self.users.lock() -= 1);
+            let _user = scopeguard::guard((), |()| *self.users.lock() -= 1);
             while is_disk_full(&written) && self.give_up_part(usable_parts) {
                 written = write();
             }

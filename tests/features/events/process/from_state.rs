@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{DEADLINES, MINUTE, NAME, OF_EVENTS, RUNNERS, START_MS, Shop, assert_says, settle, wait_for};
 use crate::common::options;
+use crate::common::search::files_with;
 use crate::waiting::until;
 
 const MINUTE_MS: i64 = 60_000;
@@ -80,11 +81,6 @@ impl Shop {
 
     fn waiting_timers(&self) -> usize {
         self.store.timers(DEADLINES).unwrap().status().unwrap().waiting
-    }
-
-    fn files_with(&self, text: &str) -> Vec<std::path::PathBuf> {
-        let has_text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).contains(text);
-        self.disk.files().into_iter().filter(|file| self.disk.read_file(file).is_ok_and(has_text)).collect()
     }
 }
 
@@ -173,7 +169,7 @@ fn an_erasure_removes_the_timers_of_its_stream_and_a_new_stream_of_that_name_get
             assert_eq!(shop.waiting_timers(), 2, "a stream that still has events has lost its timer");
         }
         shop.events.erase(["alarm-ada"]).unwrap();
-        assert_eq!(shop.files_with("alarm-ada"), [""; 0].map(std::path::PathBuf::from));
+        assert_eq!(files_with(&shop.disk, "alarm-ada"), [""; 0]);
         assert_eq!(shop.waiting_timers(), 1);
 
         shop.change("alarm-ada", [Change::Set(minute(5))]);
@@ -228,7 +224,7 @@ fn an_encrypted_store_hides_the_time_and_a_forgotten_stream_gets_no_new_key() {
         shop.change(stream, [Change::Set(due_ms)]);
     }
     settle(shop.alarms());
-    assert!(shop.files_with(&due_ms.to_string()).is_empty());
+    assert!(files_with(&shop.disk, due_ms.to_string()).is_empty());
     keys.forget("alarm-gone").unwrap();
     keys.forget("alarm-back").unwrap();
     shop.change("alarm-back", [Change::Set(minute(2))]);
