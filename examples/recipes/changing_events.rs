@@ -2,8 +2,7 @@
 //! event and skips another.
 //!
 //! An event goes through `split` first. If that returns `None`, it goes through `UPGRADES` and then `RENAMED`.
-//! Positions and versions count the stored events. An older release reads a newer event without converting it, so
-//! rename a field if its meaning changes.
+//! Positions and versions count the stored events. After a rollback, the older release refuses a converted kind.
 
 use logstead::Store;
 use logstead::codec::CodecError;

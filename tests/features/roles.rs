@@ -152,3 +152,37 @@ fn a_new_key_reaches_the_timers_of_deadlines() -> Result<()> {
     assert!(!format!("{with_old_key:?}").contains("timers"), "{with_old_key:?}");
     Ok(())
 }
+
+#[test]
+fn an_application_deletes_no_topic_of_the_program_that_has_the_name_of_a_changelog() -> Result<()> {
+    let store = open(&SimDisk::new(1), "/s")?;
+    store.create_topic("in", TopicConfig::default())?;
+    let audit = store.create_topic("shop-price-changelog", compacted())?;
+    put(&audit, "pears")?;
+    let app = logstead::stream::Builder::new("shop");
+    app.stream::<String, String>("in").group_by_key().count().named("price");
+    let refusal = app.start(&store).unwrap_err();
+    assert!(refusal.to_string().contains("it has records of the program"), "{refusal}");
+    assert_eq!(count(&audit)?, 1);
+    Ok(())
+}
+
+#[test]
+fn a_compaction_removes_a_forgotten_record_only_if_the_role_of_its_topic_is_no_guess() -> Result<()> {
+    let vault = manual_on(&SimDisk::new(1)).keyring(Key::from_bytes([1; 32])).open("/vault")?;
+    let keys = logstead::encryption::SubjectKeys::open(&vault)?;
+    let store = manual_on(&SimDisk::new(2)).keyring(keys.clone()).open("/s")?;
+    let of_earlier_version = TopicConfig::from_properties([("logstead.role", "unknown")])?;
+    let config = of_earlier_version.cleanup_policy(CleanupPolicy::COMPACT).encrypted();
+    let topic = store.create_topic("egg.timers", config)?;
+    put(&topic, "ada")?;
+    keys.forget("ada")?;
+    store.compact_now("egg.timers")?;
+    assert_eq!(count(&topic)?, 1);
+    drop(store.timers_with("egg", TopicConfig::default().encrypted())?);
+    put(&topic, "bob")?;
+    keys.forget("bob")?;
+    store.compact_now("egg.timers")?;
+    assert_eq!(count(&topic)?, 0);
+    Ok(())
+}

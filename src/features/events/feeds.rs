@@ -161,8 +161,7 @@ impl Appending<'_> {
         for tag in append.events().flat_map(|event| &event.tags) {
             make_due(Interest::Tag(tag));
         }
-        let has_shared_kind = append.events().any(|event| types.is_shared(event.kind.as_bytes()));
-        if (!append.is_typed || has_shared_kind) && types.all().iter().any(|known| known.may_give_tags()) {
+        if !append.is_typed && types.all().iter().any(|known| known.may_give_tags()) {
             make_due(Interest::LateTag);
         }
     }

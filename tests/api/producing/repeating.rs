@@ -129,3 +129,18 @@ fn each_receipt_of_send_all_has_the_offset_and_the_time_of_its_own_record() {
         assert_eq!(Vec::from_iter(receipts.iter().map(|receipt| receipt.timestamp_ms)), TIMES);
     }
 }
+
+#[test]
+fn a_flush_that_has_dropped_records_is_not_retriable() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    let producer = store.producer().unwrap();
+    producer.send_all([record()]).unwrap();
+    for _ in 0..10 {
+        producer.send(Record::to("t").value(&[0; 1_000])).unwrap();
+    }
+    disk.set_capacity(Some(disk.used_bytes()));
+    let error = producer.flush().unwrap_err();
+    assert!(error.is_full() && !error.is_retriable(), "{error}");
+    assert!(!error.to_string().contains("repeat the call"), "{error}");
+}

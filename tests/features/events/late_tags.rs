@@ -262,3 +262,64 @@ fn a_build_checks_each_event_once_and_again_only_those_near_late_tags() -> Resul
     assert_eq!((positions(&events, &Query::tags(["eve"]))?, TAGGED.get()), (vec![602], 0));
     Ok(())
 }
+
+#[test]
+fn an_erasure_reaches_the_rows_that_an_earlier_run_has_made_by_a_new_tag() -> Result<()> {
+    let disk = SimDisk::new(1);
+    library(&open_manual(&disk).0)?;
+    for (erased, expected) in [(None, 1), (Some("book-1"), 0)] {
+        let (store, _) = open_manual(&disk);
+        let events = Events::open(&store, "library")?.with_type::<Loan>();
+        let view = events.view("of-bob", Query::tags(["bob"]), |event, rows| {
+            rows.put(event.stream(), event.data());
+            Ok(())
+        })?;
+        if let Some(stream) = erased {
+            events.erase([stream])?;
+        }
+        assert_eq!(view.all()?.len(), expected);
+        store.close()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn an_erasure_by_a_new_tag_takes_no_part_of_a_split_event_that_lacks_the_tag() -> Result<()> {
+    #[derive(Serialize, Deserialize)]
+    enum Visit {
+        Came,
+        Remarked,
+    }
+    impl EventType for Visit {
+        fn tags(&self) -> Vec<String> {
+            let own = if matches!(self, Visit::Came) { "arrival" } else { "remark" };
+            vec!["visit".to_owned(), own.to_owned()]
+        }
+
+        fn split(kind: &str, _: &[u8]) -> Result<Option<Vec<Self>>, logstead::codec::CodecError> {
+            Ok((kind == "CameWithRemark").then(|| vec![Visit::Came, Visit::Remarked]))
+        }
+    }
+    let events = Events::open(&Store::in_memory()?, "library")?.with_type::<Visit>();
+    events.append("visit-1", 0, [Event::new("CameWithRemark", "")])?;
+    let refusal = events.erase_tagged(["remark"]).unwrap_err();
+    assert!(refusal.to_string().contains("only some of the events into which it is split"), "{refusal}");
+    assert_eq!(positions(&events, &Query::all())?, [0]);
+    events.erase_tagged(["visit"])?;
+    assert_eq!(events.version("visit-1")?, 0);
+    Ok(())
+}
+
+#[test]
+fn a_tag_that_only_a_second_type_gives_finds_the_events_of_this_run() -> Result<()> {
+    #[derive(Serialize, Deserialize)]
+    enum Untagged {
+        Lent { member: String },
+    }
+    impl EventType for Untagged {}
+    let events = library(&Store::in_memory()?)?.with_type::<Untagged>().with_type::<Loan>();
+    assert_eq!(positions(&events, &Query::tags(["bob"]))?, [2]);
+    events.append("book-2", 0, [Event::encode(&Untagged::Lent { member: "bob".into() })])?;
+    assert_eq!(positions(&events, &Query::tags(["bob"]))?, [2, 5]);
+    Ok(())
+}

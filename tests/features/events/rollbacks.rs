@@ -247,3 +247,25 @@ fn two_functions_cannot_have_one_view_open() -> Result<()> {
     assert_says(events.view("last", Query::all(), |_, _| Err("another".into())), "another query or function");
     Ok(())
 }
+
+#[test]
+fn an_older_release_refuses_an_event_whose_step_leaves_the_old_field_in_place() -> Result<()> {
+    #[derive(Debug, Serialize, Deserialize)]
+    enum InEuros {
+        Paid { euros: Option<u64> },
+    }
+    impl EventType for InEuros {}
+    #[derive(Serialize, Deserialize)]
+    enum InCents {
+        Paid { cents: Option<u64> },
+    }
+    impl EventType for InCents {
+        const UPGRADES: &[Upgrade] =
+            &[|_, data| data["cents"] = data["euros"].as_u64().map(|n| n * 100).into()];
+    }
+    let events = Events::open(&Store::in_memory()?, "library")?;
+    events.append("book-1", 0, [Event::encode(&InEuros::Paid { euros: Some(5) })])?;
+    events.append("book-2", 0, [Event::encode(&InCents::Paid { cents: Some(700) })])?;
+    assert_says(events.get(1)?.unwrap().decode::<InEuros>(), "a newer release has stored it, after a step");
+    Ok(())
+}

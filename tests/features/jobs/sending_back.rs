@@ -506,3 +506,30 @@ fn a_returned_record_is_marked_if_it_has_room_for_a_header() {
     let got = world.take("g", |it| (it.headers().len(), it.headers().get("logstead-sent-back").is_some()));
     assert_eq!(got, [(996, true), (1_000, true), (1_000, false)]);
 }
+
+#[test]
+fn a_waiting_record_does_not_come_back_after_unchecked_records_have_expired() {
+    let world = World::new();
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT_DELETE);
+    world.store.update_topic("t", config).unwrap();
+    world.send("t", [1]);
+    fail_all(&world, "g");
+    assert_eq!(send_back(&world).sent, 1);
+    world.send("t", [1]);
+    world.store.delete_records("t", 0, 2).unwrap();
+    assert_eq!(catch_up(&world, "g"), 0);
+}
+
+#[test]
+fn a_letter_in_a_new_topic_does_not_count_as_sent_because_of_one_in_a_deleted_topic() {
+    let world = World::new();
+    world.send("t", [1]);
+    for _ in 0..2 {
+        fail_all(&world, "g");
+        assert_eq!(send_back(&world).sent, 1);
+        world.store.group("g").delete().unwrap();
+        world.store.delete_topic("dead").unwrap();
+        assert!(world.store.topic("dead.sent-back").is_err());
+        world.store.create_topic("dead", TopicConfig::keep_all()).unwrap();
+    }
+}

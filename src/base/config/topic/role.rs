@@ -44,20 +44,26 @@ impl TopicConfig {
         if has_role { config } else { config.with_role(TopicRole::Program) }
     }
 
-    /// Returns the update by which a topic of the program gets the role that `wanted` names, if it needs one.
+    /// Returns the update by which a topic of the program or of an earlier version gets the role that `wanted` names.
     pub(crate) fn role_change(&self, topic: &str, wanted: &TopicConfig) -> Option<TopicConfig> {
         let role = wanted.role.filter(|role| *role != TopicRole::Program && role.fits(topic))?;
-        self.is_of_program().then(|| TopicConfig::default().with_role(role).name(table::ROLE))
+        let has_none = self.known_role().is_none_or(|known| known == TopicRole::Program);
+        has_none.then(|| TopicConfig::default().with_role(role).name(table::ROLE))
     }
 
     /// Returns true if the program is known to have made the topic for its own records.
     pub(crate) fn is_of_program(&self) -> bool {
-        self.known_role() == Some(TopicRole::Program)
+        self.has_recorded_role(TopicRole::Program)
     }
 
     /// Returns whether the topic with these settings and this name has a role.
     pub(crate) fn has_role(&self, topic: &str, role: TopicRole) -> bool {
         self.known_role().is_none_or(|known| known == role) && role.fits(topic)
+    }
+
+    /// Like [`TopicConfig::has_role`], without a guess. Only this may decide that records are removed.
+    pub(crate) fn has_recorded_role(&self, role: TopicRole) -> bool {
+        self.known_role() == Some(role)
     }
 
     /// Returns true if these are the settings of an event store.

@@ -27,7 +27,7 @@ struct ErasingView {
     partition: Partition,
     shared: Arc<SharedView>,
     stamp: Arc<Stamp>,
-    /// `None` if the view is not open.
+    /// `None` if the view is not open, or its query has tags.
     selector: Option<Selector>,
     /// The first erased event that it can have applied.
     first_match: Option<Offset>,
@@ -153,7 +153,9 @@ impl Events {
             _ => self.empty_view(&shared.begin_cut(), &partition, position.as_ref(), Arc::clone(&stamp))?,
         }
         partition.erase(CALL, &[])?;
-        let selector = definition.map(|open| Selector::new(self, open.query.clone()));
+        // The late tags by which an earlier run has filled the view need not be known yet.
+        let without_tags = definition.filter(|open| !open.query.has_own_tags());
+        let selector = without_tags.map(|open| Selector::new(self, open.query.clone()));
         Ok(Some(ErasingView { partition, shared, stamp, selector, first_match: None }))
     }
 

@@ -472,3 +472,20 @@ fn a_release_with_a_narrower_query_drops_the_deadlines_of_other_streams_until_it
         assert_eq!(run(Query::all()), [1, 1]);
     }
 }
+
+/// The later events are merged into the second bad one, which waits behind the first.
+#[test]
+fn a_deadline_comes_although_the_events_that_have_held_up_its_stream_are_erased() {
+    let shop = Shop::new();
+    let pool = shop.alarms().start().unwrap();
+    let bad = || Event::new("Set", "\"soon\"").tag("bad");
+    shop.events.append("alarm-1", 0, [bad()]).unwrap();
+    until(|| !shop.failing().is_empty());
+    shop.events.append("alarm-1", 1, [bad(), Event::encode(&Change::Set(minute(60)))]).unwrap();
+    shop.change("alarm-2", [Change::Set(minute(60))]);
+    until(|| shop.waiting_timers() == 1);
+    shop.events.erase_tagged(["bad"]).unwrap();
+    shop.retry_until(|| shop.failing().is_empty());
+    wait_for(&pool);
+    assert_eq!(shop.waiting_timers(), 2);
+}
