@@ -5,7 +5,7 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use logstead::events::{Append, Event, EventType, Events, Expected, Query, RecordedEvent, TypedAggregate};
-use logstead::{Error, TopicConfig};
+use logstead::{Error, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
 use crate::floor::{self, Frames, drain, each};
@@ -82,6 +82,22 @@ fn decode_all<T: EventType>(events: impl Iterator<Item = logstead::Result<Record
     each(events, |event| event?.decode::<T>())
 }
 
+/// The first query by a tag that the events were stored without.
+fn late_tags(run: &mut Run, store: &Store, history: &History) -> Result {
+    let events = Events::open_with(store, "untagged", run.config(TopicConfig::default()))?;
+    for part in history.changes.chunks(EVENTS_PER_IMPORT) {
+        let untagged = |(_, change): &(String, Change)| match change {
+            Change::Posted(parcel) => Event::new("Posted", json(parcel)),
+            other => Event::encode(other),
+        };
+        events.append("all", Expected::Any, part.iter().map(untagged))?;
+    }
+    let events = events.with_type::<Change>();
+    let first_query = || drain(events.read(&Query::tags(["depot-07"]), ..)?);
+    let decode = |_: &[u8], value: &[u8]| drop(black_box(serde_json::from_slice::<Change>(value)));
+    run.once("late-tags", history.changes.len(), first_query, || history.frames.scan(decode))
+}
+
 pub fn rows(run: &mut Run) -> Result {
     let store = run.store()?;
     let config = run.config(TopicConfig::default());
@@ -104,6 +120,7 @@ pub fn rows(run: &mut Run) -> Result {
     let write_all = || floor::write_all(&path, &Vec::from_iter(encoded(changes)));
     run.once("import", changes.len(), || each(changes.chunks(EVENTS_PER_IMPORT), import), write_all)?;
 
+    late_tags(run, &store, &history)?;
     scans(run, &events, &history)?;
     queries(run, &events, &history)?;
     loads(run, [("load", &events), ("load-imported", &imported)], &history)?;

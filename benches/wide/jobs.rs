@@ -53,7 +53,13 @@ pub fn pools(run: &mut Run) -> Result {
         assert_eq!(store.dead_letters("dead")?.send_back()?.sent, failing.len() as u64);
         Ok(())
     };
-    run.once("send_back", failing.len(), send_back, || floor::write_all(&path, failing))
+    run.once("send_back", failing.len(), send_back, || floor::write_all(&path, failing))?;
+    let take_returned = || {
+        assert_eq!(store.group("rejecting").catch_up(["failing"], |_| Ok(()))?, failing.len());
+        Ok(())
+    };
+    let frames = Frames::new(&path, failing)?;
+    run.once("returned", failing.len(), take_returned, || frames.get_each(0..failing.len()))
 }
 
 /// Passes a copy of each value to another thread.

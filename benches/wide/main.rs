@@ -25,6 +25,7 @@ mod records;
 mod run;
 #[path = "../support/mod.rs"]
 mod support;
+mod tables;
 mod views;
 
 use run::{Cipher, Result, Run, Sizes};
@@ -46,6 +47,8 @@ const GROUPS: &[Group] = &[
     group("read", 10_000, Cipher::None, records::reads),
     group("read-encrypted", 10_000, Cipher::OneKey, records::reads),
     group("read-subjects", 5_000, Cipher::Subjects, records::reads),
+    group("table", 10_000, Cipher::None, tables::rows),
+    group("table-encrypted", 10_000, Cipher::OneKey, tables::rows),
     group("backup", 20_000, Cipher::None, backups::rows),
     group("pool", 5_000, Cipher::None, jobs::pools),
     group("timers", 4_000, Cipher::None, jobs::timers),

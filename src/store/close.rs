@@ -116,11 +116,9 @@ impl StoreInner {
         // `Writer` that is dropped concurrently records its error there before it stops counting as unflushed.
         let closed = self.close_partitions().and(self.topics.check_writers());
         let unreported = self.env.producers.unreported.lock().take();
-        let lost_records = match unreported {
-            Some(error) => Err(error),
-            None => Ok(()),
-        };
-        closed.and(lost_records).and(archived)
+        let lost_records = unreported.map_or(Ok(()), Err);
+        // A second close only returns this result again.
+        closed.and(lost_records).and(archived).map_err(crate::base::error::Error::after_some_stored)
     }
 
     /// Makes the coordinator and the producers refuse new work, and lets the delivery hooks finish, which may send

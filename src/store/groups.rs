@@ -27,8 +27,8 @@ impl Store {
         self.shared().groups.names()
     }
 
-    /// Deletes the topics with these names, and returns whether there were any.
-    pub(super) fn delete_topics(&self, is_chosen: impl Fn(&str) -> bool) -> Result<bool> {
+    /// Deletes the return topics with these names, and returns whether there were any.
+    pub(super) fn delete_returns(&self, is_chosen: impl Fn(&str) -> bool) -> Result<bool> {
         let mut topics = self.shared().topics.sorted();
         topics.retain(|topic| is_chosen(topic.name.as_str()));
         each(topics.iter().map(|topic| self.delete_topic(topic.name.as_str())))?;
@@ -52,7 +52,7 @@ impl Group {
         if deleted.as_ref().is_err_and(|error| !matches!(error.kind(), ErrorKind::UnknownGroup { .. })) {
             return deleted;
         }
-        let had_returns = self.store().delete_topics(|returns| has_group(returns, self.id()))?;
+        let had_returns = self.store().delete_returns(|returns| has_group(returns, self.id()))?;
         if had_returns { Ok(()) } else { deleted }
     }
 }

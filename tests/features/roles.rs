@@ -164,6 +164,18 @@ fn an_application_deletes_no_topic_of_the_program_that_has_the_name_of_a_changel
     let refusal = app.start(&store).unwrap_err();
     assert!(refusal.to_string().contains("it has records of the program"), "{refusal}");
     assert_eq!(count(&audit)?, 1);
+
+    let with_table = |table: &str| {
+        let app = logstead::stream::Builder::new("shop");
+        app.stream::<String, String>("in").group_by_key().count().named(table);
+        app.start(&store)
+    };
+    with_table("sales")?.stop()?;
+    let of_earlier_version = TopicConfig::from_properties([("logstead.role", "unknown")])?;
+    let older = store.create_topic("shop-stock-changelog", of_earlier_version)?;
+    put(&older, "pears")?;
+    with_table("stock").unwrap_err();
+    assert_eq!(count(&older)?, 1);
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use super::queue::PartitionQueue;
 use super::{Producer, ProducerShared};
-use crate::base::error::{Result, each};
+use crate::base::error::{Error, Result, each};
 use crate::base::sync::Arc;
 
 impl ProducerShared {
@@ -15,7 +15,7 @@ impl ProducerShared {
         queues.retain(|queue| topic.is_none_or(|topic| queue.topic.name.as_str() == topic));
         let drained = each(queues.iter().map(|queue| queue.drain_all(None).map(drop)));
         let stored = each(queues.iter().map(|queue| queue.failure_for_sync()));
-        drained.and(stored)
+        drained.and(stored).map_err(Error::after_some_stored)
     }
 
     /// Appends and commits what was sent. The errors go to the deliveries and the next flush.

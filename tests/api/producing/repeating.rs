@@ -131,7 +131,7 @@ fn each_receipt_of_send_all_has_the_offset_and_the_time_of_its_own_record() {
 }
 
 #[test]
-fn a_flush_that_has_dropped_records_is_not_retriable() {
+fn no_call_that_reports_dropped_records_is_retriable() {
     let disk = SimDisk::new(1);
     let store = open(&disk);
     let producer = store.producer().unwrap();
@@ -140,7 +140,8 @@ fn a_flush_that_has_dropped_records_is_not_retriable() {
         producer.send(Record::to("t").value(&[0; 1_000])).unwrap();
     }
     disk.set_capacity(Some(disk.used_bytes()));
-    let error = producer.flush().unwrap_err();
-    assert!(error.is_full() && !error.is_retriable(), "{error}");
-    assert!(!error.to_string().contains("repeat the call"), "{error}");
+    for error in [store.sync().unwrap_err(), producer.flush().unwrap_err()] {
+        assert!(error.is_full() && !error.is_retriable(), "{error}");
+        assert!(!error.to_string().contains("repeat the call"), "{error}");
+    }
 }

@@ -440,3 +440,45 @@ fn only_a_record_that_names_its_partition_in_the_inbox_ends_the_compaction_acros
         assert_eq!(has_value(&store, "old"), names_partition);
     }
 }
+
+#[test]
+fn each_reader_is_told_of_a_tombstone_that_it_has_missed_in_an_added_partition() {
+    for grows_first in [false, true] {
+        let (store, clock) = open(&SimDisk::new(1), compacted());
+        let grow = || store.update_topic("t", TopicConfig::default().partitions(2)).unwrap();
+        let from_file = |file: &str| {
+            let mut consumer = store.consumer().unwrap();
+            consumer.assign_all(["t"]).unwrap();
+            consumer.load_positions(file).unwrap();
+            consumer
+        };
+        send(&store, row(MOVING_KEY).value("v"));
+        if grows_first {
+            grow();
+        }
+        let mut kept = from_file("/positions");
+        assert_eq!(read_all(&mut kept), 1);
+        kept.save_positions("/positions").unwrap();
+        assert_eq!(store.group("idle").catch_up(["t"], |_| Ok(())).unwrap(), 1);
+        if !grows_first {
+            grow();
+        }
+        send(&store, row(MOVING_KEY));
+        for _ in 0..24 {
+            compact_for_days(&store, &clock);
+        }
+        assert_eq!(tombstones(&store, 1), 0);
+
+        let read = |consumer: &mut Consumer| {
+            (0..3).try_for_each(|_| consumer.poll(Duration::ZERO).map(|records| _ = records.len()))
+        };
+        let of_group = store.group("idle").catch_up(["t"], |_| Ok(())).map(drop);
+        for result in [read(&mut kept), read(&mut from_file("/positions")), of_group] {
+            assert!(matches!(result.unwrap_err().kind(), ErrorKind::MissedTombstones { partition: 1, .. }));
+        }
+        read(&mut from_file("/new")).unwrap();
+        store.group("new").catch_up(["t"], |_| Ok(())).unwrap();
+        kept.seek_to_beginning().unwrap();
+        read(&mut kept).unwrap();
+    }
+}

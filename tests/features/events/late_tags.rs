@@ -284,7 +284,7 @@ fn an_erasure_reaches_the_rows_that_an_earlier_run_has_made_by_a_new_tag() -> Re
 }
 
 #[test]
-fn an_erasure_by_a_new_tag_takes_no_part_of_a_split_event_that_lacks_the_tag() -> Result<()> {
+fn a_tag_of_one_part_of_a_split_event_chooses_no_other_part() -> Result<()> {
     #[derive(Serialize, Deserialize)]
     enum Visit {
         Came,
@@ -300,10 +300,28 @@ fn an_erasure_by_a_new_tag_takes_no_part_of_a_split_event_that_lacks_the_tag() -
             Ok((kind == "CameWithRemark").then(|| vec![Visit::Came, Visit::Remarked]))
         }
     }
+    #[derive(Clone, Default)]
+    struct Parts(u32);
+    impl TypedAggregate for Parts {
+        type Event = Visit;
+        fn apply(&mut self, _: &Visit) {
+            self.0 += 1;
+        }
+    }
     let events = Events::open(&Store::in_memory()?, "library")?.with_type::<Visit>();
-    events.append("visit-1", 0, [Event::new("CameWithRemark", "")])?;
-    let refusal = events.erase_tagged(["remark"]).unwrap_err();
-    assert!(refusal.to_string().contains("only some of the events into which it is split"), "{refusal}");
+    events.append("visit-1", 0, [Event::new("CameWithRemark", "").tag("arrival").tag("by-hand")])?;
+    for (tag, expected) in [("arrival", 1), ("remark", 1), ("visit", 2), ("by-hand", 2)] {
+        let parts = events.aggregates::<Parts>();
+        assert_eq!(
+            parts.command_over(Query::tags([tag])).execute(|_| Ok::<_, Error>([]))?.0,
+            expected,
+            "{tag}"
+        );
+    }
+    for tag in ["arrival", "remark"] {
+        let refusal = events.erase_tagged([tag]).unwrap_err();
+        assert!(refusal.to_string().contains("only some of the events into which it is split"), "{refusal}");
+    }
     assert_eq!(positions(&events, &Query::all())?, [0]);
     events.erase_tagged(["visit"])?;
     assert_eq!(events.version("visit-1")?, 0);

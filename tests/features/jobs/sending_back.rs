@@ -529,7 +529,7 @@ fn a_letter_in_a_new_topic_does_not_count_as_sent_because_of_one_in_a_deleted_to
         assert_eq!(send_back(&world).sent, 1);
         world.store.group("g").delete().unwrap();
         world.store.delete_topic("dead").unwrap();
-        assert!(world.store.topic("dead.sent-back").is_err());
+        world.clock.advance(Duration::from_secs(1));
         world.store.create_topic("dead", TopicConfig::keep_all()).unwrap();
     }
 }

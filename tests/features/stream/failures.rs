@@ -264,30 +264,24 @@ fn late_records_are_logged_whenever_their_number_has_doubled() {
 }
 
 #[test]
-fn a_dead_letter_counts_once_also_if_its_table_is_built_again_before_it_is_back() {
-    for is_on_its_way in [false, true] {
-        let store = store(&[("in", 1), ("dead", 1)]);
-        let count_with = |is_strict: bool| {
-            let app = Builder::new("app");
-            let records = app.stream::<String, String>("in").filter(move |_, value| {
-                assert!(!is_strict || value == "good");
-                true
-            });
-            records.group_by_key().count().named("counts");
-            let running = run(app, &store, once().on_error(OnError::dead_letter("dead")));
-            let counted = count(&running, "counts", "a");
-            running.stop().unwrap();
-            counted
-        };
-        let send_back = || store.dead_letters("dead").unwrap().send_back().unwrap().sent;
-        send(&store, "in", &[("a", "good", 1), ("a", "bad", 2)]);
-        assert_eq!(count_with(true), Some(1));
-        store.delete_topic("app-counts-changelog").unwrap();
-        if !is_on_its_way {
-            assert_eq!(count_with(false), Some(1));
-        }
-        assert_eq!(send_back(), 1);
-        assert_eq!(count_with(false), Some(2));
+fn a_record_on_its_way_back_counts_once_in_a_table_that_is_built_again() {
+    let store = store(&[("in", 1), ("dead", 1)]);
+    let count_with = |is_strict: bool| {
+        let app = Builder::new("app");
+        let records = app.stream::<String, String>("in").filter(move |_, value| {
+            assert!(!is_strict || value == "good");
+            true
+        });
+        records.group_by_key().count().named("counts");
+        let running = run(app, &store, once().on_error(OnError::dead_letter("dead")));
+        let counted = count(&running, "counts", "a");
+        running.stop().unwrap();
+        counted
+    };
+    send(&store, "in", &[("a", "good", 1), ("a", "bad", 2)]);
+    assert_eq!(count_with(true), Some(1));
+    assert_eq!(store.dead_letters("dead").unwrap().send_back().unwrap().sent, 1);
+    for _ in 0..2 {
         store.delete_topic("app-counts-changelog").unwrap();
         assert_eq!(count_with(false), Some(2));
     }

@@ -74,8 +74,10 @@ pub(super) fn load(text: &str) -> Store {
     for line in text.lines().skip(1) {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["topic", name, partitions, cleanup, ms] => {
-                let config =
-                    TopicConfig::from_properties([("cleanup.policy", cleanup), ("retention.ms", ms)]);
+                // That version has recorded no roles.
+                let settings =
+                    [("cleanup.policy", cleanup), ("retention.ms", ms), ("logstead.role", "unknown")];
+                let config = TopicConfig::from_properties(settings);
                 store.create_topic(name, config.unwrap().partitions(partitions.parse().unwrap())).unwrap();
             }
             ["start", topic, number, offset] => {

@@ -27,7 +27,7 @@ struct ErasingView {
     partition: Partition,
     shared: Arc<SharedView>,
     stamp: Arc<Stamp>,
-    /// `None` if the view is not open, or its query has tags.
+    /// `None` if the view is not open.
     selector: Option<Selector>,
     /// The first erased event that it can have applied.
     first_match: Option<Offset>,
@@ -154,8 +154,7 @@ impl Events {
         }
         partition.erase(CALL, &[])?;
         // The late tags by which an earlier run has filled the view need not be known yet.
-        let without_tags = definition.filter(|open| !open.query.has_own_tags());
-        let selector = without_tags.map(|open| Selector::new(self, open.query.clone()));
+        let selector = definition.map(|open| Selector::new(self, open.query.without_tags()));
         Ok(Some(ErasingView { partition, shared, stamp, selector, first_match: None }))
     }
 

@@ -10,7 +10,9 @@ use logstead::testing::SimDisk;
 use logstead::{Error, ErrorKind, Result, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
-use super::{DEADLINES, MINUTE, NAME, OF_EVENTS, RUNNERS, START_MS, Shop, assert_says, settle, wait_for};
+use super::{
+    DEADLINES, MINUTE, NAME, OF_EVENTS, RUNNERS, START_MS, Shop, assert_says, run_in_pool, settle, wait_for,
+};
 use crate::common::options;
 use crate::common::search::files_with;
 use crate::waiting::until;
@@ -484,8 +486,10 @@ fn a_deadline_comes_although_the_events_that_have_held_up_its_stream_are_erased(
     shop.events.append("alarm-1", 1, [bad(), Event::encode(&Change::Set(minute(60)))]).unwrap();
     shop.change("alarm-2", [Change::Set(minute(60))]);
     until(|| shop.waiting_timers() == 1);
+    pool.stop().unwrap();
     shop.events.erase_tagged(["bad"]).unwrap();
-    shop.retry_until(|| shop.failing().is_empty());
-    wait_for(&pool);
-    assert_eq!(shop.waiting_timers(), 2);
+    run_in_pool(shop.alarms());
+    shop.clock.advance(60 * MINUTE);
+    run_in_pool(shop.alarms());
+    assert_eq!(shop.rings("alarm-1"), 1);
 }
