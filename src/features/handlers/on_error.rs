@@ -23,7 +23,7 @@ pub enum OnError {
     /// failure. A stop during that wait leaves the record for the next pool, and returns the error of a full disk or
     /// store.
     ///
-    /// A letter adds 11 headers. If the total would exceed 1,000, it omits the record's own, so put such data into the
+    /// A letter adds 12 headers. If the total would exceed 1,000, it omits the record's own, so put such data into the
     /// value. A pool that reads an encrypted topic refuses a dead-letter topic that is not encrypted.
     ///
     /// [`WorkerPool`]: crate::pool::WorkerPool

@@ -49,7 +49,7 @@ fn letters_are_sent_back_once_for_each_failure_without_the_headers_of_the_failur
             .sum()
     });
     assert_eq!((sent, world.numbers("t")), (2, vec![1, 2]));
-    assert_eq!(committed(&world.store, "dead", |letter| letter.headers().len()), [12, 12, 13]);
+    assert_eq!(committed(&world.store, "dead", |letter| letter.headers().len()), [13, 13, 14]);
     let described = |record: RecordRef<'_>| {
         let count = String::from_utf8_lossy(record.headers().get("logstead-sent-back").unwrap());
         format!("{} {} {} {count}", record.topic(), record.offset(), record.headers().len())

@@ -546,7 +546,7 @@ fn a_dead_letter_has_the_origin_and_the_reason_in_its_headers() {
         let trace = context("exception.stacktrace");
         assert!(trace.ends_with("Outer: not a price\nCaused by: invalid digit found in string"), "{trace}");
         assert_eq!(poison.headers().get("trace"), Some(b"42".as_slice()), "its own headers stay");
-        assert_eq!(poison.headers().len(), 2 + 11);
+        assert_eq!(poison.headers().len(), 2 + 12);
         assert_eq!(empty.headers().get("__connect.errors.offset"), Some(b"2".as_slice()));
     }
 }

@@ -89,17 +89,17 @@ fn give_up_bad_records(world: &World) {
 #[test]
 fn a_record_with_any_number_of_headers_becomes_a_dead_letter_and_is_sent_back_whole() {
     let (world, headers) = (World::new(), vec![header("hop", "x"); 1_000]);
-    let records = [989, 990, 1_000].map(|count| Record::to("t").value("bad").headers(&headers[..count]));
+    let records = [988, 989, 1_000].map(|count| Record::to("t").value("bad").headers(&headers[..count]));
     world.store.producer().unwrap().send_all(records).unwrap();
     give_up_bad_records(&world);
     let letters = committed(&world.store, "dead", |letter| {
         let omitted = letter.headers().get("__connect.errors.omitted").map(<[u8]>::to_vec);
         (letter.headers().len(), omitted, letter.value() == Some(b"bad"))
     });
-    let shortened = (12, Some(b"headers".to_vec()), true);
+    let shortened = (13, Some(b"headers".to_vec()), true);
     assert_eq!(letters, [(1_000, None, true), shortened.clone(), shortened]);
     assert_eq!(world.store.dead_letters("dead").unwrap().send_back().unwrap().sent, 3);
-    assert_eq!(world.take("g", |record| record.headers().len()), [990, 991, 1_000]);
+    assert_eq!(world.take("g", |record| record.headers().len()), [989, 990, 1_000]);
 }
 
 #[test]

@@ -168,6 +168,7 @@ fn an_erasure_removes_the_timers_of_its_stream_and_a_new_stream_of_that_name_get
         if is_tagged {
             shop.events.append("alarm-ada", 3, [Event::encode(&Change::Rang).tag("other")]).unwrap();
             shop.events.erase_tagged(["other"]).unwrap();
+            settle(shop.alarms());
             assert_eq!(shop.waiting_timers(), 2, "a stream that still has events has lost its timer");
         }
         shop.events.erase(["alarm-ada"]).unwrap();
