@@ -219,7 +219,9 @@ impl Reset {
         for mut plan in plans {
             let is_selected = |partition| self.partition.is_empty() || self.partition.contains(&partition);
             // With `--force`, keep a move to the committed offset too, because running members can be ahead of it.
-            let is_needed = |planned: &OffsetMove| self.force || planned.from != Some(planned.to);
+            // A move to the earliest one renews an offset that has missed tombstones.
+            let keeps_all = self.force || matches!(target, ResetTo::Earliest);
+            let is_needed = |planned: &OffsetMove| keeps_all || planned.from != Some(planned.to);
             plan.moves.retain(|planned| is_selected(planned.partition.partition) && is_needed(planned));
             moves.extend(plan.moves.iter().cloned());
             if let Some(inbox) = &inbox

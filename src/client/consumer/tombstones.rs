@@ -21,7 +21,7 @@ use crate::log::Log;
 impl Assigned {
     /// Takes the note of a partition that continues the work of its group, whose offset in `partition` has its age.
     pub(super) fn note_if_idle(&mut self, groups: &Groups, cell: &GroupCell, partition: i32) {
-        if self.topic.config().cleanup.compact && groups.may_be_idle_in(cell, &self.topic, partition) {
+        if groups.may_be_idle_in(cell, &self.topic, partition) {
             self.compacted_to = Some(0);
         }
     }

@@ -78,8 +78,9 @@ impl Groups {
         for ((topic, partition), stored) in partitions.iter().zip(&stored) {
             let (Some(log), Ok(Some(stored))) = (&log, stored) else { continue };
             topics_with_history.insert(topic.index);
-            // For a member, remember the stored offset, so that a commit of the same position writes nothing.
-            if route.is_member() {
+            // For a member, remember the stored offset, so that a commit of the same position writes nothing. But an
+            // idle one must be renewed.
+            if route.is_member() && !self.may_be_idle_in(cell, topic, *partition) {
                 let at = TopicPartition { topic: topic.name.shared(), partition: *partition };
                 cell.commits.lock().remember_read(log, &at, topic.index, stored);
             }

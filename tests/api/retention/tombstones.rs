@@ -466,19 +466,26 @@ fn each_reader_is_told_of_a_tombstone_that_it_has_missed_in_an_added_partition()
         send(&store, row(MOVING_KEY));
         for _ in 0..24 {
             compact_for_days(&store, &clock);
+            store.maintain().unwrap();
         }
         assert_eq!(tombstones(&store, 1), 0);
 
         let read = |consumer: &mut Consumer| {
             (0..3).try_for_each(|_| consumer.poll(Duration::ZERO).map(|records| _ = records.len()))
         };
-        let of_group = store.group("idle").catch_up(["t"], |_| Ok(())).map(drop);
-        for result in [read(&mut kept), read(&mut from_file("/positions")), of_group] {
+        let of_group = || store.group("idle").catch_up(["t"], |_| Ok(())).map(drop);
+        for result in [read(&mut kept), read(&mut from_file("/positions")), of_group(), of_group()] {
             assert!(matches!(result.unwrap_err().kind(), ErrorKind::MissedTombstones { partition: 1, .. }));
         }
         read(&mut from_file("/new")).unwrap();
         store.group("new").catch_up(["t"], |_| Ok(())).unwrap();
         kept.seek_to_beginning().unwrap();
         read(&mut kept).unwrap();
+        let mut member = store.group("idle").consume(["t"]).unwrap();
+        read(&mut member).unwrap_err();
+        member.seek_to_beginning().unwrap();
+        member.commit().unwrap();
+        member.close().unwrap();
+        of_group().unwrap();
     }
 }

@@ -284,7 +284,7 @@ fn an_erasure_reaches_the_rows_that_an_earlier_run_has_made_by_a_new_tag() -> Re
 }
 
 #[test]
-fn a_tag_of_one_part_of_a_split_event_chooses_no_other_part() -> Result<()> {
+fn a_new_tag_of_one_part_of_a_split_event_chooses_no_other_part() -> Result<()> {
     #[derive(Serialize, Deserialize)]
     enum Visit {
         Came,
@@ -309,7 +309,7 @@ fn a_tag_of_one_part_of_a_split_event_chooses_no_other_part() -> Result<()> {
         }
     }
     let events = Events::open(&Store::in_memory()?, "library")?.with_type::<Visit>();
-    events.append("visit-1", 0, [Event::new("CameWithRemark", "").tag("arrival").tag("by-hand")])?;
+    events.append("visit-1", 0, [Event::new("CameWithRemark", "").tag("by-hand")])?;
     for (tag, expected) in [("arrival", 1), ("remark", 1), ("visit", 2), ("by-hand", 2)] {
         let parts = events.aggregates::<Parts>();
         assert_eq!(

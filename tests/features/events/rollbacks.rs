@@ -269,3 +269,12 @@ fn an_older_release_refuses_an_event_whose_step_leaves_the_old_field_in_place() 
     assert_says(events.get(1)?.unwrap().decode::<InEuros>(), "a newer release has stored it, after a step");
     Ok(())
 }
+
+#[test]
+fn an_older_release_reads_a_kind_that_no_step_changes_and_that_another_type_has_too() -> Result<()> {
+    let events = Events::open(&Store::in_memory()?, "library")?;
+    events.append("tool-1", 0, [Event::new("Lent", r#"{"to":"ada"}"#)])?;
+    events.append("book-1", 0, [Event::encode(&New::Lent { days: 9, branch: "east".into() })])?;
+    assert_eq!(events.get(1)?.unwrap().decode::<Old>()?, Old::Lent { days: 9 });
+    Ok(())
+}

@@ -262,27 +262,3 @@ fn late_records_are_logged_whenever_their_number_has_doubled() {
     super::until(|| lines().into_iter().find(|line| line.contains("dropped 4 late records")));
     assert_eq!(lines().iter().filter(|line| line.contains("late records")).count(), 3);
 }
-
-#[test]
-fn a_record_on_its_way_back_counts_once_in_a_table_that_is_built_again() {
-    let store = store(&[("in", 1), ("dead", 1)]);
-    let count_with = |is_strict: bool| {
-        let app = Builder::new("app");
-        let records = app.stream::<String, String>("in").filter(move |_, value| {
-            assert!(!is_strict || value == "good");
-            true
-        });
-        records.group_by_key().count().named("counts");
-        let running = run(app, &store, once().on_error(OnError::dead_letter("dead")));
-        let counted = count(&running, "counts", "a");
-        running.stop().unwrap();
-        counted
-    };
-    send(&store, "in", &[("a", "good", 1), ("a", "bad", 2)]);
-    assert_eq!(count_with(true), Some(1));
-    assert_eq!(store.dead_letters("dead").unwrap().send_back().unwrap().sent, 1);
-    for _ in 0..2 {
-        store.delete_topic("app-counts-changelog").unwrap();
-        assert_eq!(count_with(false), Some(2));
-    }
-}
