@@ -25,7 +25,7 @@ impl EventType for Change {
         if kind != "Greeted" {
             return;
         }
-        if let Some(euros) = data["euros"].as_u64() {
+        if let Some(euros) = data["euros"].take().as_u64() {
             data["cents"] = (euros * 100).into();
         }
     }];

@@ -318,12 +318,17 @@ fn a_new_tag_of_one_part_of_a_split_event_chooses_no_other_part() -> Result<()> 
             "{tag}"
         );
     }
+    let of_both = Query::tags(["arrival", "remark"]);
+    assert_eq!(events.aggregates::<Parts>().command_over(of_both).execute(|_| Ok::<_, Error>([]))?.0, 0);
     for tag in ["arrival", "remark"] {
         let refusal = events.erase_tagged([tag]).unwrap_err();
         assert!(refusal.to_string().contains("only some of the events into which it is split"), "{refusal}");
     }
     assert_eq!(positions(&events, &Query::all())?, [0]);
+    events.append("visit-1", 1, [Event::new("CameWithRemark", "")])?;
     events.erase_tagged(["visit"])?;
+    events.append("visit-1", 0, [Event::new("CameWithRemark", "").tag("by-hand")])?;
+    events.erase_tagged(["by-hand", "remark"])?;
     assert_eq!(events.version("visit-1")?, 0);
     Ok(())
 }

@@ -249,28 +249,6 @@ fn two_functions_cannot_have_one_view_open() -> Result<()> {
 }
 
 #[test]
-fn an_older_release_refuses_an_event_whose_step_leaves_the_old_field_in_place() -> Result<()> {
-    #[derive(Debug, Serialize, Deserialize)]
-    enum InEuros {
-        Paid { euros: Option<u64> },
-    }
-    impl EventType for InEuros {}
-    #[derive(Serialize, Deserialize)]
-    enum InCents {
-        Paid { cents: Option<u64> },
-    }
-    impl EventType for InCents {
-        const UPGRADES: &[Upgrade] =
-            &[|_, data| data["cents"] = data["euros"].as_u64().map(|n| n * 100).into()];
-    }
-    let events = Events::open(&Store::in_memory()?, "library")?;
-    events.append("book-1", 0, [Event::encode(&InEuros::Paid { euros: Some(5) })])?;
-    events.append("book-2", 0, [Event::encode(&InCents::Paid { cents: Some(700) })])?;
-    assert_says(events.get(1)?.unwrap().decode::<InEuros>(), "a newer release has stored it, after a step");
-    Ok(())
-}
-
-#[test]
 fn an_older_release_reads_a_kind_that_no_step_changes_and_that_another_type_has_too() -> Result<()> {
     let events = Events::open(&Store::in_memory()?, "library")?;
     events.append("tool-1", 0, [Event::new("Lent", r#"{"to":"ada"}"#)])?;
