@@ -170,7 +170,10 @@ fn an_application_deletes_no_topic_of_the_program_that_has_the_name_of_a_changel
         app.stream::<String, String>("in").group_by_key().count().named(table);
         app.start(&store)
     };
-    with_table("sales")?.stop()?;
+    put(&store.topic("in")?, "pears")?;
+    let first_release = with_table("sales")?;
+    assert!(first_release.wait_caught_up(crate::waiting::PATIENCE)?);
+    first_release.stop()?;
     let of_earlier_version = TopicConfig::from_properties([("logstead.role", "unknown")])?;
     let older = store.create_topic("shop-stock-changelog", of_earlier_version)?;
     put(&older, "pears")?;
