@@ -125,7 +125,7 @@ impl Key {
     /// ```
     ///
     /// # Errors
-    /// Returns [`ErrorKind::Io`] if the system has no random numbers.
+    /// Returns [`ErrorKind::Io`](crate::ErrorKind::Io) if the system has no random numbers.
     pub fn random() -> Result<Key> {
         let secret = Zeroizing::new(random_bytes()?);
         Ok(Key::from_bytes(*secret))

@@ -305,7 +305,7 @@ fn after_the_steps_of_an_erasure_no_file_has_anything_of_the_customer() {
             for _ in 0..cases(1, 2) {
                 model.run(cases(40, 60));
                 let customer = model.customer();
-                planted.extend(files_with(&model.shop.disk, &model.mark(customer)));
+                planted.extend(files_with(&model.shop.disk, model.mark(customer)));
                 model.erase(customer);
             }
         };

@@ -184,11 +184,16 @@ fn the_first_start_hides_the_encrypted_keys_of_203338b9_also_if_it_is_interrupte
 
 #[test]
 fn a_table_of_203338b9_goes_on_with_plain_keys_if_there_is_no_space_for_its_copy() {
-    let disk = disk_of(&unpacked(OF_203338B9, "billing/closed/"));
-    let fail_next_file = || disk.fail_nth(FaultOp::Create, 1, FaultKind::NoSpace, false);
-    let (counts, failures) = billing::logins(&disk, fail_next_file).unwrap();
-    assert_eq!(counts, [1; 4]);
-    assert!(failures.contains("in plain text"), "{failures}");
+    // The first new files record the roles of the topics, and the start goes on without these too.
+    const FILES_MAX: u64 = 10;
+    let without_copy = |number| {
+        let disk = disk_of(&unpacked(OF_203338B9, "billing/closed/"));
+        let fail_file = || disk.fail_nth(FaultOp::Create, number, FaultKind::NoSpace, false);
+        let (counts, failures) = billing::logins(&disk, fail_file).unwrap();
+        assert_eq!(counts, [1; 4]);
+        failures.contains("in plain text").then_some(disk)
+    };
+    let disk = (1..=FILES_MAX).find_map(without_copy).expect("the copy fails, and that is listed");
     assert_eq!(billing::logins(&disk, || {}).unwrap().0, [1; 4]);
     assert_eq!(files_with_emails(&disk), Vec::<String>::new());
 }
