@@ -61,7 +61,7 @@ impl TopicConfig {
         self.known_role().is_none_or(|known| known == role) && role.fits(topic)
     }
 
-    /// Like [`TopicConfig::has_role`], without a guess. Only this may decide that records are removed.
+    /// Like [`TopicConfig::has_role`], without a guess.
     pub(crate) fn has_recorded_role(&self, role: TopicRole) -> bool {
         self.known_role() == Some(role)
     }
