@@ -4,6 +4,7 @@
 //! - The first reader of a partition chooses its start. Later members begin there, too, as long as the group has any.
 //! - A start is written like a commit, with the metadata [`START`], and only where
 //!   the group has no offset. Only consumers that begin to read, the lag and retention see it.
+//! - The start of an idle group is idle too, because the tombstones of its partition have not waited.
 //! - A partition is new to the group if it was created after a member had subscribed to its topic. All its records
 //!   were written for the group.
 
@@ -12,6 +13,7 @@ use std::collections::BTreeSet;
 use super::codec::{AWAITED, START};
 use super::offsets::{Change, Written};
 use super::replay::{GroupOffsets, StoredOffsets};
+use super::slowest::idle_since;
 use super::{GroupCell, Groups, MemberHandle, OffsetAndMetadata};
 use crate::base::error::Result;
 use crate::base::sync::{Arc, Ordering};
@@ -160,7 +162,7 @@ impl Groups {
         for log in starts.iter().filter_map(|(topic, partition, _)| topic.opened_log(*partition)) {
             self.moving_back().before_start(&log)?;
         }
-        let commit_ms = self.env.clock.now_ms();
+        let now = self.env.checked_now();
         let decide = |group: &GroupOffsets, written: &Written, _: &StoredOffsets| {
             if !route.is_member() {
                 cell.check_empty(&cell.state.lock())?;
@@ -170,10 +172,13 @@ impl Groups {
                 self.lookup_topic(topic.name.as_str())
                     .is_some_and(|(current_index, _)| current_index == topic.index)
             });
-            let starts =
-                starts.map(|(topic, partition, offset)| (topic.name.shared(), *partition, *offset, START));
-            let all = starts.chain(awaited.iter().map(|topic| (Arc::clone(topic), 0, 0, AWAITED)));
-            let changes = all.filter_map(|(topic, partition, offset, metadata)| {
+            let starts = starts.map(|(topic, partition, offset)| {
+                let commit_ms = idle_since(group, topic, &now).unwrap_or(now.now_ms);
+                (topic.name.shared(), *partition, *offset, START, commit_ms)
+            });
+            let all =
+                starts.chain(awaited.iter().map(|topic| (Arc::clone(topic), 0, 0, AWAITED, now.now_ms)));
+            let changes = all.filter_map(|(topic, partition, offset, metadata, commit_ms)| {
                 // The offsets that were read back from the log lack those of a transaction that is being committed. So
                 // while there is such a transaction, skip each partition for which an offset was written.
                 let is_pending = written.undecided > 0 && written.partitions(&topic).any(|p| p == partition);

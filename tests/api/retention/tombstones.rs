@@ -473,6 +473,11 @@ fn each_reader_is_told_of_a_tombstone_that_it_has_missed_in_an_added_partition()
         let read = |consumer: &mut Consumer| {
             (0..3).try_for_each(|_| consumer.poll(Duration::ZERO).map(|records| _ = records.len()))
         };
+        // A commit of the first partition must not make the group trust its start in the second.
+        let mut member = store.group("idle").consume(["t"]).unwrap();
+        read(&mut member).unwrap_err();
+        member.commit().unwrap();
+        member.close().unwrap();
         let of_group = || store.group("idle").catch_up(["t"], |_| Ok(())).map(drop);
         for result in [read(&mut kept), read(&mut from_file("/positions")), of_group(), of_group()] {
             assert!(matches!(result.unwrap_err().kind(), ErrorKind::MissedTombstones { partition: 1, .. }));
