@@ -26,8 +26,8 @@ pub(super) struct RootRepair<'r> {
 }
 
 impl RootRepair<'_> {
-    fn is_damaged(&self, name: &str) -> bool {
-        self.verified.damaged.iter().any(|finding| finding.file == self.store.root.join(name))
+    fn damage_of(&self, name: &str) -> Option<&Finding> {
+        self.verified.damaged.iter().find(|finding| finding.file == self.store.root.join(name))
     }
 
     /// Writes the backup's file `name` to the root directory as `to`. Returns its content, or `None` if the backup
@@ -86,14 +86,12 @@ impl RootRepair<'_> {
         // set, which names the file that the read has done without.
         if !is_changed
             && catalog.damage.is_none()
-            && self.is_damaged(catalog::FILE_NAME)
+            && let Some(Finding { file, why, .. }) = self.damage_of(catalog::FILE_NAME)
             && !partition_dirs.is_empty()
         {
-            let why = "it has the settings of the topics, and no backup has them; name a backup, or open the store \
-                       and set them again with Store::update_topic";
-            return Err(
-                ErrorKind::BadFile { file: root.join(catalog::FILE_NAME), why: why.to_owned() }.into()
-            );
+            let advice = "it has the settings of the topics, and no backup has replaced it; repeat the repair with \
+                          a backup that has them, or open the store and set them again with Store::update_topic";
+            return Err(ErrorKind::BadFile { file: file.clone(), why: format!("{why}; {advice}") }.into());
         }
         Ok(catalog)
     }
@@ -145,7 +143,7 @@ impl RootRepair<'_> {
         let path = self.store.root.join(origin::FILE_NAME);
         let own = read_unless_lost(self.store.storage.as_ref(), &path)?;
         if let Some(own) = own
-            && !self.is_damaged(origin::FILE_NAME)
+            && self.damage_of(origin::FILE_NAME).is_none()
         {
             let from_backup = self.backup.files.get(origin::FILE_NAME);
             return Ok(from_backup.is_some_and(|from_backup| store_id(from_backup) == store_id(&own)));
