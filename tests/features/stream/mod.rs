@@ -10,6 +10,7 @@ mod database;
 mod defaults;
 mod erasing;
 mod expiry;
+mod failing_once;
 mod failures;
 mod foreign_keys;
 mod forgetting;

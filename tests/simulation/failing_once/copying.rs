@@ -1,6 +1,6 @@
-//! Checkpoints and restores.
+//! Checkpoints, archives, restores and repairs.
 
-use logstead::archive::{Archive, ArchiveConfig, Directory, Restore};
+use logstead::archive::{Archive, ArchiveConfig, Directory, Repair, Restore};
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{Acks, ErrorKind};
 
@@ -34,6 +34,14 @@ fn updating_a_checkpoint() {
     site.write(&["d", "e"]);
     site.store().delete_records("t", 0, 2).unwrap();
     sweep_checkpoint(site.closed(), true);
+}
+
+#[test]
+fn updating_a_checkpoint_after_the_deletion_of_a_topic() {
+    let site = Site::with(small(), &["a"]);
+    site.store().checkpoint(COPY).unwrap();
+    site.store().delete_topic("t").unwrap();
+    Sweep::on(site.closed()).writing_to(COPY).unsampled().run(|site| site.store().checkpoint(COPY).map(drop));
 }
 
 #[test]
@@ -120,4 +128,42 @@ fn each_removal_of_a_restore_on_the_leftovers_of_another_round() {
     let mut killed = disk.crash_points().into_iter().map(|point| point.killed(1));
     let interrupted = killed.find(|disk| disk.read_file("/copy/.kafka_cleanshutdown").is_ok()).unwrap();
     Sweep::on(interrupted).writing_to(COPY).only(FaultOp::Remove).unsampled().run_closed(restore_latest);
+}
+
+/// Sweeps the repair of a store whose backup has the first five of its nine records.
+fn sweep_repair(optional: usize, damage: impl Fn(&SimDisk)) {
+    let site = Site::with(small(), &["a", "b", "c", "d", "e"]);
+    site.disk.set_hard_links(false);
+    site.store().checkpoint(COPY).unwrap();
+    site.write(&["f", "g", "h", "i"]);
+    let disk = site.closed();
+    damage(&disk);
+    Sweep::on(disk).with_optional(optional).run_closed(|site| {
+        let repair = Repair::from_checkpoint(COPY).options(site.options());
+        let report = repair.accept_loss(true).execute(DIR)?;
+        Ok(report.lost.len())
+    });
+}
+
+fn segment(base: i64) -> String {
+    format!("{DIR}/t-0/{base:020}.log")
+}
+
+#[test]
+fn repairing_a_segment() {
+    sweep_repair(8, |disk| disk.rot(segment(2), 100, 1).unwrap());
+}
+
+#[test]
+fn giving_up_a_record_that_the_backup_lacks() {
+    sweep_repair(10, |disk| disk.rot(segment(6), 100, 1).unwrap());
+}
+
+#[test]
+fn repairing_a_partition_that_has_lost_all_files() {
+    sweep_repair(7, |disk| {
+        for file in disk.files().iter().filter(|file| file.starts_with("/s/t-0")) {
+            disk.delete_file(file).unwrap();
+        }
+    });
 }

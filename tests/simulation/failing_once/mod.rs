@@ -13,6 +13,7 @@
 mod cleaning;
 mod copying;
 mod events;
+mod features;
 mod groups;
 mod opening;
 mod outages;

@@ -105,6 +105,9 @@ fn a_closed_store_refuses_each_write() {
         ("writer", |it| it.partition.writer(ProducerConfig::default()).map(drop)),
         ("consume", |it| it.group.consume(["t"]).map(drop)),
         ("subscribe", |it| it.events.subscribe("s", Query::all()).map(drop)),
+        ("skip", |it| it.group.skip("t", 0, 1)),
+        ("declare_topic", |it| it.store.declare_topic("new", TopicConfig::default().plain()).map(drop)),
+        ("stream::reset", |it| logstead::stream::reset(&it.store, "app")),
     ];
     let rows = [WRITES_TO_TOPIC, WRITES_TO_STORE, others].concat();
     assert_eq!(exceptions(&disk, &handles, "Closed", &rows), [""; 0]);

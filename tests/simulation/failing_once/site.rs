@@ -181,7 +181,10 @@ pub(super) fn facts_without(store: &Store, values: &[&str]) -> Result<Facts> {
     }
     for group in store.group_names()? {
         for (partition, committed) in store.group(&group).committed()? {
-            facts.insert(format!("{group} is at {} of {partition}", committed.offset));
+            // An aborted attempt leaves its records in a return topic.
+            if !partition.topic.starts_with("__") {
+                facts.insert(format!("{group} is at {} of {partition}", committed.offset));
+            }
         }
     }
     facts.insert(format!("{} open transactions", store.transactions()?.len()));
