@@ -398,6 +398,8 @@ fn an_abort_does_not_cancel_a_replay() {
 fn a_new_producer_does_not_skip_the_input_of_the_one_that_it_replaces() {
     let (store, producer, mut consumer) = begin(1, in_pairs());
     drop(process(&producer, &mut consumer));
+    // A delivery outlasts its producer, as the work of the store's threads can.
+    let _delivery = producer.send(Record::to(&store.create_topic("other", TopicConfig::default()).unwrap()));
     drop(producer);
     finish_after_refusal(&store, &store.producer().unwrap(), &mut consumer);
 }
