@@ -1,5 +1,6 @@
 //! Compaction, retention, erasure and deletion.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use logstead::testing::{FaultKind, FaultOp};
@@ -100,6 +101,25 @@ fn deleting_a_topic_and_creating_it_again() {
 }
 
 /// Without that mark, records that the first segment loses later would count as compacted away.
+#[test]
+fn a_topic_is_deleted_although_an_erasure_removes_its_files_at_the_same_time() {
+    let site = Site::with(small(), &["a", "b", "c"]);
+    let disk = site.disk.clone();
+    let has_removed = AtomicBool::new(false);
+    site.disk.observe(move |op| {
+        if op != FaultOp::Remove {
+            return;
+        }
+        let mut files = disk.files();
+        files.retain(|file| file.to_string_lossy().contains("-delete"));
+        if !files.is_empty() && !has_removed.swap(true, Ordering::SeqCst) {
+            files.iter().for_each(|file| disk.delete_file(file).unwrap());
+        }
+    });
+    site.store().delete_topic("t").unwrap();
+    assert_eq!(site.store().topic_names(), [""; 0]);
+}
+
 #[test]
 fn an_erasure_in_a_later_segment_succeeds_only_after_it_has_marked_the_first_as_without_gaps() {
     const MARK: &str = "/s/t-0/seg-00000000000000000000.sum";
