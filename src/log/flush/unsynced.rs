@@ -119,12 +119,13 @@ impl Unsynced {
     }
 
     /// Returns the recovery point for the offset file, and records it: `proven`, but at most the last offset of the
-    /// first unfinished segment.
+    /// first unfinished segment. It never moves back, because a backup may rely on it. The roll has synced a segment
+    /// that an earlier point covers.
     pub(in crate::log) fn remember(&self, proven: Offset) -> Offset {
         let unfinished = self.unfinished.lock();
         let point = unfinished.first().map_or(proven, |(offsets, _)| proven.min(offsets.end - 1));
-        self.remembered.fetch_max(point, Ordering::Relaxed);
-        point
+        let earlier = self.remembered.fetch_max(point, Ordering::Relaxed);
+        point.max(earlier.min(proven))
     }
 
     /// Begins a sync. Returns the result of `read_end`, and the sealed segments that the sync must cover. Only the

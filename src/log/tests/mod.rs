@@ -805,6 +805,16 @@ fn the_saved_recovery_point_stays_in_a_sealed_segment_until_its_sync_has_ended()
 }
 
 #[test]
+fn a_roll_does_not_move_the_saved_recovery_point_back() {
+    let (log, _) = Bench::new(Arc::new(SimDisk::new(1)), None).open(&page_cache());
+    append(&log, 1);
+    log.sync_everything().unwrap();
+    assert_eq!(log.recovery_point_to_remember(), 1);
+    log.roll_active().unwrap();
+    assert_eq!(log.recovery_point_to_remember(), 1);
+}
+
+#[test]
 fn missing_index_files_are_rebuilt() {
     for clean in [false, true] {
         each(|bench| {
