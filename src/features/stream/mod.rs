@@ -41,7 +41,7 @@
 //!
 //! - After `count` or `aggregate`, `Table::group_by` removes the initial value from its group, although it was never
 //!   added. After `suppress`, sliding windows or sessions, it removes other values that were never added, or adds a
-//!   session twice. Here it removes only the value that was added last.
+//!   session twice. Here it removes only the value that was added last. Nor does a `filter` delete the initial value.
 //! - `emit_on_window_close` loses the open windows if the timestamps jump ahead by more than the retention. Here they
 //!   are emitted.
 //! - `suppress_until_window_closes` emits a sliding window or a session while its last millisecond can still get

@@ -45,7 +45,12 @@ fn can_differ(run: &Json) -> bool {
         ["sliding", "session"].iter().any(|kind| step["window"].get(kind).is_some())
             || step["op"].as_str().is_some_and(|op| op.ends_with("join")) && step.get("window").is_some()
     };
+    let filters_aggregate = |(step, next): (&Json, &Json)| {
+        ["count", "aggregate"].iter().any(|op| step["op"] == *op)
+            && ["filter", "filter_not"].iter().any(|op| next["op"] == *op)
+    };
     steps().any(|step| has_inclusive_end(step) || step.get("emit").is_some())
+        || steps().zip(steps().skip(1)).any(filters_aggregate)
         || has_step("suppress")
         || has_step("group_by") && has_step("count")
 }
