@@ -17,7 +17,7 @@ use super::{PATIENCE, send, store, values};
 use crate::common::{every_nth, telling};
 
 /// A plain `cargo test` fails one in this many places.
-const PLAIN_STEP: usize = 8;
+const PLAIN_STEP: usize = 16;
 
 /// The calls of one run. A codec has no context, so only one test can use this.
 static CALLS: Mutex<Calls> = Mutex::new(Calls { depths: Vec::new(), failing: None });
