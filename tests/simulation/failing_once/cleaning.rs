@@ -100,7 +100,6 @@ fn deleting_a_topic_and_creating_it_again() {
     });
 }
 
-/// Without that mark, records that the first segment loses later would count as compacted away.
 #[test]
 fn a_topic_is_deleted_although_an_erasure_removes_its_files_at_the_same_time() {
     let site = Site::with(small(), &["a", "b", "c"]);
@@ -120,6 +119,7 @@ fn a_topic_is_deleted_although_an_erasure_removes_its_files_at_the_same_time() {
     assert_eq!(site.store().topic_names(), [""; 0]);
 }
 
+/// Without that mark, records that the first segment loses later would count as compacted away.
 #[test]
 fn an_erasure_in_a_later_segment_succeeds_only_after_it_has_marked_the_first_as_without_gaps() {
     const MARK: &str = "/s/t-0/seg-00000000000000000000.sum";
