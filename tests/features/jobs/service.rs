@@ -8,7 +8,8 @@ use logstead::clock::Clock;
 use logstead::pool::{
     HandlerError, Job, Jobs, OnError, OrderBy, PoolConfig, PoolProgress, Received, WorkerPool,
 };
-use logstead::{ErrorKind, ProducerConfig, Record, RecordRef, TopicConfig};
+use logstead::testing::{FaultKind, FaultOp};
+use logstead::{Durability, ErrorKind, ProducerConfig, Record, RecordRef, TopicConfig};
 
 use super::{DIR, PATIENCE, SECOND, World, committed, next, number, until};
 use crate::common::{cases, plain_or};
@@ -529,6 +530,34 @@ fn damaged_records_are_skipped_and_counted() {
     let service = Service::start(World::on(world.disk, world.clock), PoolConfig::service());
     service.work(|_| Ok(()));
     assert_eq!((service.jobs.progress().handled, service.jobs.progress().damaged), (2, 1));
+}
+
+/// Its offset goes to a new record, which a letter would hand to the pool a second time.
+#[test]
+fn a_record_that_a_failed_sync_has_lost_gets_no_letter() {
+    for has_noticed in [true, false] {
+        let world = World::new();
+        world.store.update_topic("t", TopicConfig::default().durability(Durability::PageCache)).unwrap();
+        let topic = world.store.topic("t").unwrap();
+        // The first start syncs, to create the topics of the pool.
+        let first_start = world.jobs(PoolConfig::service());
+        assert!(first_start.wait_caught_up(PATIENCE).unwrap());
+        first_start.stop().unwrap();
+        let World { store, disk, .. } = &world;
+        world.send("t", [0]);
+        let file = format!("{DIR}/t-0/00000000000000000000.log");
+        let first_record_byte = 61;
+        disk.rot(&file, first_record_byte, 1).unwrap();
+        let is_poisoned = |error: logstead::Error| matches!(error.kind(), ErrorKind::Poisoned { .. });
+        disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+        if has_noticed {
+            topic.sync().unwrap_err();
+            assert!(is_poisoned(topic.partition(0).unwrap().get(0).unwrap_err()));
+        }
+        let jobs = world.jobs(PoolConfig::service());
+        assert!(is_poisoned(jobs.wait_caught_up(PATIENCE).unwrap_err()));
+        assert_eq!(store.dead_letters("g.dead").unwrap().list().unwrap().count(), 0);
+    }
 }
 
 #[test]

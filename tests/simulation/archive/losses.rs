@@ -5,8 +5,8 @@ use std::time::Duration;
 use logstead::archive::{Repair, Restore};
 use logstead::testing::{FaultKind, FaultOp};
 use logstead::{
-    CleanupPolicy, Durability, ErrorKind, IsolationLevel, Offset, ProducerConfig, Record, Result, Store,
-    TopicConfig,
+    Acks, CleanupPolicy, Durability, ErrorKind, IsolationLevel, Offset, ProducerConfig, Record, Result,
+    Store, TopicConfig,
 };
 
 use super::support::{DATA, DAY, Site, append, append_numbered, directory, numbered, on_request, values};
@@ -14,6 +14,7 @@ use crate::common::{after_power_cut, crash_disk, fixed_sample};
 
 const BACKUP: &str = "/backup";
 const FIRST_SEGMENT: &str = "/data/t-0/00000000000000000000.log";
+const LOW_BYTE_OF_EPOCH: u64 = 15;
 
 impl Site {
     fn killed(&self) -> Site {
@@ -224,7 +225,6 @@ fn a_named_producer_is_not_told_to_repeat_records_that_are_corrupt() -> Result<(
 
 #[test]
 fn a_recovery_does_not_take_a_corrupt_leader_epoch_for_that_of_the_log() -> Result<()> {
-    const LOW_BYTE_OF_EPOCH: u64 = 15;
     const EPOCHS: &str = "/data/t-0/leader-epoch-checkpoint";
     let site = Site::new();
     let store = site.options().open(DATA)?;
@@ -235,6 +235,25 @@ fn a_recovery_does_not_take_a_corrupt_leader_epoch_for_that_of_the_log() -> Resu
     site.disk.rot(FIRST_SEGMENT, LOW_BYTE_OF_EPOCH, 4)?;
     site.options().open(DATA)?.close()?;
     assert_eq!(site.disk.read_file(EPOCHS)?, epochs);
+    Ok(())
+}
+
+/// No repair changes the batches of a compacted segment.
+#[test]
+fn a_compaction_corrects_a_corrupt_leader_epoch() -> Result<()> {
+    for keys_of_first_batch in [&["kept"][..], &["kept", "replaced"]] {
+        let site = Site::new();
+        let store = site.options().open(DATA)?;
+        let topic = store.create_topic("t", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT))?;
+        for keys in [keys_of_first_batch, &["replaced"], &["replaced"]] {
+            let records = keys.iter().map(|key| Record::to("t").key(key).value("v"));
+            topic.partition(0)?.append(records, None, Acks::All)?;
+        }
+        site.disk.rot(FIRST_SEGMENT, LOW_BYTE_OF_EPOCH, 4)?;
+        assert_eq!(site.options().verify(DATA)?.damaged.len(), 1);
+        store.compact_now("t")?;
+        assert_eq!(site.options().verify(DATA)?.damaged.len(), 0);
+    }
     Ok(())
 }
 
