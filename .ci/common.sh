@@ -6,6 +6,8 @@ shopt -s inherit_errexit
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
 # Nothing is built twice here, so a setting of the developer would only take time.
 export CARGO_INCREMENTAL=0
+# For the compiler's allocator. Huge pages save half of its time in the kernel.
+export MALLOC_CONF=thp:always,metadata_thp:always
 # More crash points and schedules than in a plain `cargo test`: see src/base/cases.rs.
 export LOGSTEAD_MORE=1
 # There are hundreds of short runs, for which the JVM's optimizing compiler is not worth its time.

@@ -187,6 +187,8 @@ impl<'r> Life<'r> {
         for days in [400, -401] {
             self.site.work.clock.jump(days * DAY.as_millis() as i64);
             self.pass(MINUTE);
+            // If the thread of the timers is late, a deadline of the wrong year would rightly wait for that year.
+            self.site.store.maintain().unwrap();
         }
         self.site.work.state().server = Server::Up;
     }

@@ -1,7 +1,5 @@
 //! Timers, tables, dead letters and stream applications.
 
-use std::time::Duration;
-
 use logstead::codec::Plain;
 use logstead::pool::{OnError, PoolConfig};
 use logstead::stream::{self, Builder};
@@ -12,8 +10,7 @@ use logstead::{Result, TopicConfig};
 
 use super::Sweep;
 use super::site::{NOW_MS, Site, record};
-
-const PATIENCE: Duration = Duration::from_secs(60);
+use crate::waiting::PATIENCE;
 
 fn plain() -> TopicConfig {
     TopicConfig::default().plain()

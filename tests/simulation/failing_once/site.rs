@@ -182,7 +182,7 @@ pub(super) fn facts_without(store: &Store, values: &[&str]) -> Result<Facts> {
     for group in store.group_names()? {
         for (partition, committed) in store.group(&group).committed()? {
             // An aborted attempt leaves its records in a return topic.
-            if !partition.topic.starts_with("__") {
+            if !partition.topic.starts_with("__returns") {
                 facts.insert(format!("{group} is at {} of {partition}", committed.offset));
             }
         }
