@@ -164,7 +164,11 @@ failed_seeds() {
   while read -r seed cases program name; do
     use_seed "$seed"
     if [ "$cases" = full ]; then export LOGSTEAD_FULL=1; else unset LOGSTEAD_FULL; fi
-    path=$(test_program "$program")
+    case "$cases $program" in
+      # Building this large program a second time would take longer than its few cases.
+      "few features") path=$(program_of cargo test --test features) ;;
+      *) path=$(test_program "$program") ;;
+    esac
     env "$(journal_for "$program")" "$path" --exact "$name" --include-ignored </dev/null | tee "$work/seed"
     grep -q ' 1 passed;' "$work/seed" || fail ".ci/seeds: $program has no test $name"
   done < <(grep "^[0-9]* $1 " .ci/seeds)
@@ -272,10 +276,12 @@ built() {
 # test_program NAME: prints the path of an built test program. The unit tests have the name `lib`.
 test_program() {
   # Optimizing the unit tests would take longer than it saves.
-  local command=(built test --test "$1")
-  [ "$1" != lib ] || command=(cargo test --lib)
-  "${command[@]}" --no-run --message-format json-render-diagnostics |
-    sed -n 's/.*"executable":"\([^"]*\/deps\/[^"]*\)".*/\1/p'
+  if [ "$1" = lib ]; then program_of cargo test --lib; else program_of built test --test "$1"; fi
+}
+
+# program_of COMMAND…: prints the path of the test program that this call of cargo would run.
+program_of() {
+  "$@" --no-run --message-format json-render-diagnostics | sed -n 's/.*"executable":"\([^"]*\/deps\/[^"]*\)".*/\1/p'
 }
 
 # modules_with PATTERN FOLDER: prints the module of each file below the folder that has the pattern.
