@@ -49,6 +49,10 @@ pub(crate) fn offsets_text(offsets: &Offsets) -> String {
     text_of(lines)
 }
 
+pub(crate) fn epoch_at(epochs: &[(i32, Offset)], offset: Offset) -> Option<i32> {
+    epochs.iter().rfind(|(_, start)| *start <= offset).map(|(epoch, _)| *epoch)
+}
+
 /// Reads `epoch start-offset` lines. The epochs must increase, and the offsets must not decrease.
 pub(crate) fn read_epochs(storage: &dyn Storage, path: &Path) -> Result<Vec<(i32, Offset)>> {
     let mut epochs: Vec<(i32, Offset)> = Vec::new();

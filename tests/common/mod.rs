@@ -22,8 +22,8 @@ use logstead::clock::ManualClock;
 use logstead::pool::{HandlerError, PoolConfig, WorkerPool};
 use logstead::testing::SimDisk;
 use logstead::{
-    Acks, Compression, Durability, Partition, ProducerConfig, Record, Result, Store, StoreOptions,
-    TopicConfig,
+    Acks, Compression, Durability, Error, ErrorKind, Partition, ProducerConfig, Record, Result, Store,
+    StoreOptions, TopicConfig,
 };
 
 pub(crate) use cases::*;
@@ -431,4 +431,8 @@ pub(crate) fn start_pool<'t>(
     let mut consumer = group.consumer()?;
     consumer.subscribe(topics)?;
     group.run_with(consumer, PoolConfig::default().threads(threads), handler)
+}
+
+pub(crate) fn is_poisoned(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Poisoned { .. })
 }

@@ -12,8 +12,8 @@ use logstead::{
 };
 
 use crate::common::{
-    self, Random, append_one, check, crash_disk, in_parallel, manual, producer_config, prove, seed, soak,
-    telling, topic_config, value,
+    self, Random, append_one, check, crash_disk, in_parallel, is_poisoned, manual, producer_config, prove,
+    seed, soak, telling, topic_config, value,
 };
 
 const DIR: &str = "/data";
@@ -183,10 +183,6 @@ fn numbers(partition: &Partition, seed: u64) -> logstead::Result<Vec<u64>> {
             numbers.push(prove(seed, record.value().unwrap()));
         }
     }
-}
-
-fn is_poisoned(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Poisoned { .. })
 }
 
 /// The number of syncs of this kind that the workload makes.

@@ -12,7 +12,7 @@ use logstead::testing::{FaultKind, FaultOp};
 use logstead::{Durability, ErrorKind, ProducerConfig, Record, RecordRef, TopicConfig};
 
 use super::{DIR, PATIENCE, SECOND, World, committed, next, number, until};
-use crate::common::{cases, plain_or};
+use crate::common::{cases, is_poisoned, plain_or};
 
 const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -548,14 +548,13 @@ fn a_record_that_a_failed_sync_has_lost_gets_no_letter() {
         let file = format!("{DIR}/t-0/00000000000000000000.log");
         let first_record_byte = 61;
         disk.rot(&file, first_record_byte, 1).unwrap();
-        let is_poisoned = |error: logstead::Error| matches!(error.kind(), ErrorKind::Poisoned { .. });
         disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
         if has_noticed {
             topic.sync().unwrap_err();
-            assert!(is_poisoned(topic.partition(0).unwrap().get(0).unwrap_err()));
+            assert!(is_poisoned(&topic.partition(0).unwrap().get(0).unwrap_err()));
         }
         let jobs = world.jobs(PoolConfig::service());
-        assert!(is_poisoned(jobs.wait_caught_up(PATIENCE).unwrap_err()));
+        assert!(is_poisoned(&jobs.wait_caught_up(PATIENCE).unwrap_err()));
         assert_eq!(store.dead_letters("g.dead").unwrap().list().unwrap().count(), 0);
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use logstead::archive::{ArchiveConfig, Directory, Repair};
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Error, ErrorKind, Record, Store, TopicConfig};
+use logstead::{ErrorKind, Record, Store, TopicConfig};
 
 use super::{DIR, JOURNAL, PARTITIONS, Site, assert_has_all, contains, eager, has_journal, numbers, plain};
-use crate::common::{after_power_cut, cases, sample, seed, telling, used};
+use crate::common::{after_power_cut, cases, is_poisoned, sample, seed, telling, used};
 
 /// Returns the new content of a file of the journal, or `None` if it is lost.
 type Damage = fn(&str, Vec<u8>) -> Option<Vec<u8>>;
@@ -240,10 +240,6 @@ fn a_topic_that_waits_for_space_can_be_deleted() {
     site.disk.set_capacity(Some(used(&site.disk) + 1_000));
     store.delete_topic("t").unwrap();
     assert!(!contains(&site.disk, "secret"));
-}
-
-fn is_poisoned(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Poisoned { .. })
 }
 
 #[test]
