@@ -10,12 +10,13 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use crate::figures::{Figures, median, short};
 use crate::tables::{
-    APPEND, REPLAY, Row, SCAN, SEND, SENT_TOGETHER, SYNCED_APPEND_1, SYNCED_APPEND_8, SYNCED_SEND_1,
-    SYNCED_SEND_8,
+    APPEND, BUSY_STREAM, MAIN_JOB, REPLAY, Row, SCAN, SEND, SENT_TOGETHER, SYNCED_APPEND_1, SYNCED_APPEND_8,
+    SYNCED_SEND_1, SYNCED_SEND_8,
 };
 
 const FILE: &str = "chart.svg";
-const SIZE: (u32, u32) = (900, 760);
+const SIZE: (u32, u32) = (900, 1_000);
+const COLUMNS: usize = 2;
 
 /// A title, and the rows whose calls get a bar. All rows of a panel have the same peers.
 struct Panel {
@@ -23,7 +24,9 @@ struct Panel {
     calls: &'static [(&'static str, Row)],
 }
 
-const PANELS: [Panel; 6] = [
+const PANELS: [Panel; 8] = [
+    Panel { title: "Send, sync, poll and commit", calls: &[("logstead", MAIN_JOB)] },
+    Panel { title: "Commands on one stream, 8 threads", calls: &[("logstead", BUSY_STREAM)] },
     Panel { title: "Batches of 100, into process memory", calls: &[("Producer::send", SEND)] },
     Panel {
         title: "Batches of 100, into the page cache",
@@ -46,7 +49,7 @@ const FASTEST_PEERS: usize = 3;
 const WELL_KNOWN_PEERS: [&str; 3] = ["SQLite", "fjall", "redb"];
 const BARS_MAX: usize = CALLS_MAX + FASTEST_PEERS + WELL_KNOWN_PEERS.len();
 const FOOTNOTE: &str =
-    "Records per second, each about 100 bytes. A bar is a median, or with * a single round.";
+    "Commands, or records of about 100 bytes, per second. A bar is a median, or with * a single round.";
 
 const TEXT: RGBColor = RGBColor(0x76, 0x7d, 0x86);
 const OUR_BAR: RGBColor = RGBColor(0x1f, 0x7a, 0xe0);
@@ -76,7 +79,7 @@ pub fn draw(dir: &Path, figures: &Figures) {
     let path = dir.join(FILE);
     let page = SVGBackend::new(&path, SIZE).into_drawing_area();
     let (panels, footer) = page.split_vertically(SIZE.1 - FOOTNOTE_HEIGHT);
-    for (area, panel) in panels.split_evenly((3, 2)).iter().zip(&PANELS) {
+    for (area, panel) in panels.split_evenly((PANELS.len() / COLUMNS, COLUMNS)).iter().zip(&PANELS) {
         draw_panel(area, panel.title, &bars(panel, figures));
     }
     footer

@@ -149,6 +149,7 @@ const fn read(what: &'static str, figure: &'static str) -> Row {
 
 // The rows that the summary or the chart has too.
 pub const MAIN_JOB: Row = row("the main job: send, sync, poll and commit", "pipeline-100", "/s", PIPELINE);
+pub const BUSY_STREAM: Row = row("commands on one stream, 8 callers", "events-busy-stream-8", "/s", BUSY);
 pub const SEND: Row =
     buffered("a loop of `Producer::send` for 100 records, into process memory", "append-100");
 pub const SENT_TOGETHER: Row =
@@ -167,6 +168,7 @@ pub const WORST_LOSS: Row = row("the same after a kill", "open-killed", "ms", LO
 
 pub const SUMMARY: &[Row] = &[
     MAIN_JOB,
+    BUSY_STREAM,
     SEND,
     SENT_TOGETHER,
     APPEND,
@@ -279,7 +281,7 @@ pub const TABLES: &[Table] = &[
         row("`ViewIndex::prefix`, 50 rows of a million by an index, in memory", "view-index", "µs", EVENTS),
     ] },
     Table { name: "busy", headings: &["SQLite", "tephra", "umadb-core", "SQLite, batched by hand"], rows: &[
-        row("commands on one stream, 8 callers", "events-busy-stream-8", "/s", BUSY),
+        BUSY_STREAM,
         row("the same, 64 callers", "events-busy-stream-64", "/s", BUSY),
         row("transfers with a fee account, 8 callers", "events-busy-fees-8", "/s", BUSY),
         row("the same, 64 callers", "events-busy-fees-64", "/s", BUSY),
