@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use logstead::clock::ManualClock;
 use logstead::inbox::Inbox;
+use logstead::pool::PoolConfig;
 use logstead::testing::SimDisk;
 use logstead::{CleanupPolicy, Consumer, ConsumerConfig, ErrorKind, Record, Result, Store, TopicConfig};
 
 use crate::common::{Random, cases, manual, seed, telling};
 
 const DAY: Duration = Duration::from_secs(86_400);
+const START_MS: u64 = 1_800_000_000_000;
 
 /// The hash puts this key into the second of two partitions.
 const MOVING_KEY: &str = "device-6";
@@ -20,7 +22,7 @@ fn compacted() -> TopicConfig {
 }
 
 fn open(disk: &SimDisk, config: TopicConfig) -> (Store, ManualClock) {
-    let clock = ManualClock::new(1_800_000_000_000);
+    let clock = ManualClock::new(START_MS);
     let store = manual(&clock).disk(disk).open("/s").unwrap();
     store.create_topic("t", config).unwrap();
     (store, clock)
@@ -50,6 +52,15 @@ fn compact_for_days(store: &Store, clock: &ManualClock) {
         clock.advance(DAY);
         store.compact_now("t").unwrap();
     }
+}
+
+/// Lets so much time pass that the tombstones of the second partition do not wait for any group.
+fn expire_tombstones(store: &Store, clock: &ManualClock) {
+    for _ in 0..24 {
+        compact_for_days(store, clock);
+        store.maintain().unwrap();
+    }
+    assert_eq!(tombstones(store, 1), 0);
 }
 
 #[test]
@@ -442,6 +453,34 @@ fn only_a_record_that_names_its_partition_in_the_inbox_ends_the_compaction_acros
 }
 
 #[test]
+fn each_pool_is_told_of_a_missed_tombstone_although_an_earlier_one_has_committed_in_another_partition() {
+    for clock_is_behind in [false, true] {
+        let disk = SimDisk::new(1);
+        let (store, clock) = open(&disk, compacted());
+        send(&store, row(MOVING_KEY).value("v"));
+        store.group("idle").catch_up(["t"], |_| Ok(())).unwrap();
+        store.update_topic("t", TopicConfig::default().partitions(2)).unwrap();
+        send(&store, row(MOVING_KEY));
+        expire_tombstones(&store, &clock);
+        store.close().unwrap();
+
+        let clock =
+            if clock_is_behind { ManualClock::new(START_MS - 28 * DAY.as_millis() as u64) } else { clock };
+        let store = manual(&clock).disk(&disk).open("/s").unwrap();
+        let group = store.group("idle");
+        for run in 0..3 {
+            send(&store, row("other").partition(0).value("v"));
+            let pool =
+                group.run_with(group.consume(["t"]).unwrap(), PoolConfig::default(), |_| Ok(())).unwrap();
+            let error = pool.wait_caught_up(Duration::from_secs(60)).expect_err(&format!("run {run}"));
+            assert!(matches!(error.kind(), ErrorKind::MissedTombstones { partition: 1, .. }), "{error}");
+            pool.stop().unwrap_err();
+            group.commit_offsets([("t", 0, run + 2)]).unwrap();
+        }
+    }
+}
+
+#[test]
 fn each_reader_is_told_of_a_tombstone_that_it_has_missed_in_an_added_partition() {
     for grows_first in [false, true] {
         let (store, clock) = open(&SimDisk::new(1), compacted());
@@ -464,11 +503,7 @@ fn each_reader_is_told_of_a_tombstone_that_it_has_missed_in_an_added_partition()
             grow();
         }
         send(&store, row(MOVING_KEY));
-        for _ in 0..24 {
-            compact_for_days(&store, &clock);
-            store.maintain().unwrap();
-        }
-        assert_eq!(tombstones(&store, 1), 0);
+        expire_tombstones(&store, &clock);
 
         let read = |consumer: &mut Consumer| {
             (0..3).try_for_each(|_| consumer.poll(Duration::ZERO).map(|records| _ = records.len()))
