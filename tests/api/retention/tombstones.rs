@@ -7,9 +7,12 @@ use logstead::clock::ManualClock;
 use logstead::inbox::Inbox;
 use logstead::pool::PoolConfig;
 use logstead::testing::SimDisk;
-use logstead::{CleanupPolicy, Consumer, ConsumerConfig, ErrorKind, Record, Result, Store, TopicConfig};
+use logstead::{
+    CleanupPolicy, Consumer, ConsumerConfig, ErrorKind, Record, RecordRef, Result, Store, TopicConfig,
+};
 
 use crate::common::{Random, cases, manual, seed, telling};
+use crate::waiting::PATIENCE;
 
 const DAY: Duration = Duration::from_secs(86_400);
 const START_MS: u64 = 1_800_000_000_000;
@@ -118,6 +121,26 @@ fn a_tombstone_stays_for_a_group_that_was_reset() {
     send(&store, row("k"));
     compact_for_days(&store, &clock);
     assert_eq!(tombstones(&store, 0), 1);
+}
+
+#[test]
+fn a_tombstone_waits_for_a_pool_however_long_its_handler_hangs() {
+    let (store, clock) = open(&SimDisk::new(1), compacted());
+    store.producer().unwrap().send_all([row("k").value("v"), row("k")]).unwrap();
+    let group = store.group("g");
+    let (handle, handled) = crossbeam_channel::bounded(0);
+    let (resume, resumed) = crossbeam_channel::bounded::<()>(0);
+    let handler = move |record: RecordRef<'_>| {
+        handle.send(record.value().is_some())?;
+        let _ = resumed.recv();
+        Ok(())
+    };
+    let pool = group.run_with(group.consume(["t"]).unwrap(), PoolConfig::default(), handler).unwrap();
+    assert_eq!(handled.recv_timeout(PATIENCE), Ok(true));
+    (0..24).for_each(|_| compact_for_days(&store, &clock));
+    drop(resume);
+    assert_eq!(handled.recv_timeout(PATIENCE), Ok(false));
+    pool.stop().unwrap();
 }
 
 #[test]
@@ -472,7 +495,7 @@ fn each_pool_is_told_of_a_missed_tombstone_although_an_earlier_one_has_committed
             send(&store, row("other").partition(0).value("v"));
             let pool =
                 group.run_with(group.consume(["t"]).unwrap(), PoolConfig::default(), |_| Ok(())).unwrap();
-            let error = pool.wait_caught_up(Duration::from_secs(60)).expect_err(&format!("run {run}"));
+            let error = pool.wait_caught_up(PATIENCE).expect_err(&format!("run {run}"));
             assert!(matches!(error.kind(), ErrorKind::MissedTombstones { partition: 1, .. }), "{error}");
             pool.stop().unwrap_err();
             group.commit_offsets([("t", 0, run + 2)]).unwrap();
