@@ -144,6 +144,25 @@ fn a_tombstone_waits_for_a_pool_however_long_its_handler_hangs() {
 }
 
 #[test]
+fn neither_a_member_that_never_commits_nor_a_pool_that_has_left_the_topic_keeps_a_tombstone_for_ever() {
+    let (store, clock) = open(&SimDisk::new(1), compacted());
+    store.create_topic("other", TopicConfig::default()).unwrap();
+    send(&store, row("k"));
+    let moved = store.group("moved");
+    moved.commit_offsets([("t", 0, 0)]).unwrap();
+    let pool = moved.run_with(moved.consume(["other"]).unwrap(), PoolConfig::default(), |_| Ok(())).unwrap();
+    let config = ConsumerConfig::default().max_poll_interval(7 * DAY);
+    let mut member = store.group("g").consumer_with(config).unwrap();
+    member.subscribe(["t"]).unwrap();
+    for _ in 0..12 {
+        read_all(&mut member);
+        compact_for_days(&store, &clock);
+    }
+    assert_eq!(tombstones(&store, 0), 0);
+    pool.stop().unwrap();
+}
+
+#[test]
 fn a_tombstone_waits_until_both_it_and_the_offset_of_the_group_are_thirty_days_old() {
     // The days from the commit to the tombstone, and those on which the group commits a record before it.
     for (quiet_days, last_commit_day) in [(60, 0), (0, 20)] {
