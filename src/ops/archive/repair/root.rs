@@ -86,12 +86,12 @@ impl RootRepair<'_> {
         // set, which names the file that the read has done without.
         if !is_changed
             && catalog.damage.is_none()
-            && let Some(Finding { file, .. }) = self.damage_of(catalog::FILE_NAME)
+            && let Some(Finding { file, why, .. }) = self.damage_of(catalog::FILE_NAME)
             && !partition_dirs.is_empty()
         {
-            let why = "it is corrupt or missing, and no backup has replaced it; repeat the repair with a backup that \
-                       has the settings of the topics, or open the store and set them again with Store::update_topic";
-            return Err(ErrorKind::BadFile { file: file.clone(), why: why.to_owned() }.into());
+            let advice = "it has the settings of the topics, and no backup has replaced it; repeat the repair with \
+                          a backup that has them, or open the store and set them again with Store::update_topic";
+            return Err(ErrorKind::BadFile { file: file.clone(), why: format!("{why}; {advice}") }.into());
         }
         Ok(catalog)
     }
