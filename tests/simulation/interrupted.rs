@@ -8,7 +8,7 @@ use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{Acks, ErrorKind, ProducerConfig, Record, Result, Store, TopicConfig};
 
-use crate::common::manual;
+use crate::common::{Caller, manual};
 
 const HANG: Duration = Duration::from_secs(60);
 
@@ -57,6 +57,37 @@ fn a_commit_beside_the_recovery_of_the_offsets_says_to_try_again() -> Result<()>
     store.close()?;
     assert!(matches!(group.commit_offsets([("t", 0, 1)]).unwrap_err().kind(), ErrorKind::Closed));
     Ok(())
+}
+
+#[test]
+fn a_first_commit_beside_a_close_does_not_say_to_try_again() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let store = open(&disk)?;
+    store.create_topic("t", TopicConfig::keep_all())?;
+    store.producer()?.send_all([Record::to("t").value("v")])?;
+    // One commit is stopped while it creates the offsets topic. The other waits for it, and then finds the store closed.
+    let (stop, stopped) = unbounded();
+    let (resume, resumed) = unbounded();
+    let is_first = AtomicBool::new(true);
+    disk.observe(move |op| {
+        if op == FaultOp::Write && is_first.swap(false, Ordering::SeqCst) {
+            stop.send(()).unwrap();
+            resumed.recv_timeout(HANG).unwrap()
+        }
+    });
+    let commit = |name| {
+        let group = store.group(name);
+        Caller::start(move || group.commit_offsets([("t", 0, 1)]))
+    };
+    let creating = commit("g");
+    stopped.recv_timeout(HANG).unwrap();
+    let waiting = commit("h");
+    let closing = Caller::start(move || store.close());
+    resume.send(()).unwrap();
+    for error in [creating, waiting].into_iter().filter_map(|commit| commit.finish().err()) {
+        assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
+    }
+    closing.finish()
 }
 
 #[test]

@@ -141,6 +141,8 @@ impl Life {
             // The last commit of a pool fails if one of its topics was replaced during its stop.
             NotOwner { .. } => says(SCRATCH),
             TransactionAborted { .. } if says(SCRATCH) => true,
+            // The letter of a skipped record quotes its error, and a long one does not fit into the smallest segments.
+            RecordTooLarge { bytes, .. } => *bytes as u64 > self.plan.segment_bytes,
             QueueFull { .. } => self.plan.is_queue,
             StoreFull { .. } => self.plan.max_store_bytes.is_some(),
             // A recovery closes its partition.
