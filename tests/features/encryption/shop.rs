@@ -341,7 +341,10 @@ impl Shop {
         let ErrorKind::CopiesRemain { topics, .. } = error.kind() else { return Err(error) };
         let outbox = self.store.topic("outbox")?;
         let has_lost_letters = outbox.iter_partitions().any(|part| part.try_log_start_offset().unwrap() > 0);
-        assert!(has_lost_letters && topics.iter().all(|topic| topic.starts_with("letters-")), "{error}");
+        // A crash in a reset can leave the tables without their offsets.
+        let has_lost_offsets = self.store.group("letters").committed()?.is_empty();
+        assert!(has_lost_letters || has_lost_offsets, "{error}");
+        assert!(topics.iter().all(|topic| topic.starts_with("letters-")), "{error}");
         app.take().map_or(Ok(()), RunningApp::stop)?;
         stream::reset(&self.store, "letters")
     }

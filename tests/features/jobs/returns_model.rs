@@ -68,6 +68,8 @@ impl Run {
             8 => self.in_hand.pop().into_iter().for_each(|job| self.ack(job)),
             9..11 => self.in_hand.remove(0).reject("a bug"),
             11..13 => self.in_hand.remove(0).fail("no connection"),
+            // A record that was in hand at a crash runs alone, so a skip would wait for this thread.
+            13 if self.has_crashed && !self.in_hand.is_empty() => {}
             13 => {
                 // The list also has letters that the pool has not noticed yet.
                 let records = store.failing_records().unwrap().into_iter();
