@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crossbeam_channel::unbounded;
+use crossbeam_channel::{Receiver, Sender, unbounded};
 use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{Acks, ErrorKind, ProducerConfig, Record, Result, Store, TopicConfig};
@@ -14,6 +14,20 @@ const HANG: Duration = Duration::from_secs(60);
 
 fn open(disk: &SimDisk) -> Result<Store> {
     manual(&ManualClock::new(1_800_000_000_000)).disk(disk).open("/data")
+}
+
+/// Stops the thread that does the next such operation. One channel tells that it has stopped, and the other resumes it.
+fn stop_at_next(disk: &SimDisk, wanted: FaultOp) -> (Receiver<()>, Sender<()>) {
+    let (stop, stopped) = unbounded();
+    let (resume, resumed) = unbounded();
+    let is_first = AtomicBool::new(true);
+    disk.observe(move |op| {
+        if op == wanted && is_first.swap(false, Ordering::SeqCst) {
+            stop.send(()).unwrap();
+            resumed.recv_timeout(HANG).unwrap()
+        }
+    });
+    (stopped, resume)
 }
 
 #[test]
@@ -30,15 +44,7 @@ fn a_commit_beside_the_recovery_of_the_offsets_says_to_try_again() -> Result<()>
     consumer.seek("t", 0, 2)?;
     consumer.commit_async()?;
     consumer.seek("t", 0, 3)?;
-    let (stop, stopped) = unbounded();
-    let (resume, resumed) = unbounded();
-    let is_first = AtomicBool::new(true);
-    disk.observe(move |op| {
-        if op == FaultOp::SyncData && is_first.swap(false, Ordering::SeqCst) {
-            stop.send(()).unwrap();
-            resumed.recv_timeout(HANG).unwrap()
-        }
-    });
+    let (stopped, resume) = stop_at_next(&disk, FaultOp::SyncData);
     let errors = std::thread::scope(|scope| {
         scope.spawn(|| store.recover("__consumer_offsets", 0).unwrap());
         stopped.recv_timeout(HANG).unwrap();
@@ -66,15 +72,7 @@ fn a_first_commit_beside_a_close_does_not_say_to_try_again() -> Result<()> {
     store.create_topic("t", TopicConfig::keep_all())?;
     store.producer()?.send_all([Record::to("t").value("v")])?;
     // One commit is stopped while it creates the offsets topic. The other waits for it, and then finds the store closed.
-    let (stop, stopped) = unbounded();
-    let (resume, resumed) = unbounded();
-    let is_first = AtomicBool::new(true);
-    disk.observe(move |op| {
-        if op == FaultOp::Write && is_first.swap(false, Ordering::SeqCst) {
-            stop.send(()).unwrap();
-            resumed.recv_timeout(HANG).unwrap()
-        }
-    });
+    let (stopped, resume) = stop_at_next(&disk, FaultOp::Write);
     let commit = |name| {
         let group = store.group(name);
         Caller::start(move || group.commit_offsets([("t", 0, 1)]))
